@@ -26,6 +26,7 @@ from pyconsul.testing.settings import HOST, Spec, with_settings
 from pyconsul_client.errors import ApiError, TransportError
 from pyconsul_client.oneshot import request
 from pyconsul_client.options import resolve
+from pyconsul_support.system import file_types
 
 if TYPE_CHECKING:
     from pyconsul_client.client import Client
@@ -116,7 +117,7 @@ class Agent:
     def log(self) -> str:
         """The agent's log output so far."""
         path = Path(self._spec.log)
-        return path.read_text(encoding="utf-8") if path.exists() else ""
+        return path.read_text(encoding="utf-8") if file_types.exists(path) else ""
 
     def request(
         self, method: str, path: str, body: Any = None, *, token: str | None = None

@@ -20,6 +20,8 @@ from pathlib import Path
 import anyio
 import anyio.lowlevel
 
+from . import file_types
+
 POLL_INTERVAL_S = 2.0
 """Seconds between polls when there are no file system events."""
 POLLED_FILES_PER_S = 1000
@@ -49,9 +51,9 @@ def files_in(path: Path) -> Iterable[Path]:
 
     If ``path`` is not a directory, return only ``path`` itself.
     """
-    if not path.is_dir():
+    if not file_types.is_dir(path):
         return (path,)
-    return [entry for entry in path.iterdir() if entry.is_file()]
+    return [entry for entry in path.iterdir() if file_types.is_file(entry)]
 
 
 class WatchedFiles:

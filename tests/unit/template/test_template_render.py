@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import errno
+import os
 from pathlib import Path
 from typing import Any
 
@@ -232,6 +234,29 @@ def test_an_error_in_an_included_file_names_that_file(
     with pytest.raises(TemplateError, match="'nosuch' is undefined") as caught:
         Template(TemplateSource(path=path), Source(views)).render()
     assert str(caught.value).startswith(f"{tmp_path}/part.j2:3: ")
+
+
+@pytest.mark.parametrize("names", ["['site.j2', 'b.j2']", "'site.j2' ignore missing"])
+def test_an_inaccessible_include_does_not_count_as_missing(
+    tmp_path, views, monkeypatch, names
+):
+    (tmp_path / "a.j2").write_text(f"{{% include {names} %}}")
+    (tmp_path / "b.j2").write_text("fallback")
+
+    # Permissions do not apply to root, who runs these tests in CI.
+    def stat(path, real=os.stat, **options):
+        if str(path).endswith("site.j2"):
+            raise PermissionError(errno.EACCES, "Permission denied")
+        return real(path, **options)
+
+    monkeypatch.setattr(os, "stat", stat)
+    with pytest.raises(TemplateError, match="Permission denied"):
+        Template(TemplateSource(path=tmp_path / "a.j2"), Source(views)).render()
+
+
+def test_a_date_without_a_year_is_in_1900(views):
+    text = "{{ '05 Mar 10:00' | to_datetime('%d %b %H:%M') }}"
+    assert rendered(views, text) == "1900-03-05 10:00:00"
 
 
 def test_include_may_not_leave_the_folder(tmp_path: Path, views: FakeViews) -> None:

@@ -16,6 +16,7 @@ from pyconsul_client.errors import reason_of
 from pyconsul_client.queries import Query
 from pyconsul_support.limits import Limit
 from pyconsul_support.runtime.daemon import background
+from pyconsul_support.system import file_types
 from pyconsul_support.system.atomic_files import replace_file
 from pyconsul_support.system.encrypted_files import read_trusted
 from pyconsul_template.data.held import TEXTS, HeldViews, Snapshot
@@ -258,7 +259,9 @@ class Coordination:
     def wait_to_start(self, *, may_use_output: bool) -> bool:
         """Start the children on the existing files; return whether there are any."""
         plans = self._runner.settings.templates
-        has_files = all(plan.target and plan.target.path.is_file() for plan in plans)
+        has_files = all(
+            plan.target and file_types.is_file(plan.target.path) for plan in plans
+        )
         if has_files and may_use_output and not self._settings.once:
             log.warning(
                 "using the existing files; a file that needs keys or static secrets is "

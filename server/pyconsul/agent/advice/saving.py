@@ -14,6 +14,7 @@ from pyconsul.advice.uses import decode_subject
 from pyconsul.lib.operations import Operation
 from pyconsul.lib.timeslice import await_sliced
 from pyconsul.types.errors import format_os_error
+from pyconsul_support.system import file_types
 from pyconsul_support.system.atomic_files import replace_file
 
 log = logging.getLogger("acl")
@@ -44,7 +45,7 @@ class UseFile:
     def load(self) -> None:
         """Load the saved token usage records; a damaged file is renamed and ignored."""
         path = self._path
-        if path is None or not path.exists():
+        if path is None or not file_types.exists(path):
             return
         try:
             version, encoded = msgspec.msgpack.decode(

@@ -32,6 +32,7 @@ from pyconsul.serf.member import Member, Status
 from pyconsul.types.errors import ConsulError, StartError, format_os_error
 from pyconsul.types.messages import EmptyRequest
 from pyconsul_support.formats.host_port import join_host_port, split_host_port
+from pyconsul_support.system import file_types
 from pyconsul_support.system.atomic_files import replace_file
 
 log = logging.getLogger("server")
@@ -89,9 +90,9 @@ async def find_existing_cluster(config: AgentConfig, pool: RpcPool) -> list[str]
 
 
 def _earlier_result(file: Path) -> list[str] | None:
-    if file.exists():
+    if file_types.exists(file):
         return file.read_text("utf-8", "replace").split()
-    return [] if file.with_name("log").exists() else None
+    return [] if file_types.exists(file.with_name("log")) else None
 
 
 def listen_time_s(config: AgentConfig) -> float:

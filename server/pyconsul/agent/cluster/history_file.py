@@ -15,6 +15,7 @@ from pyconsul.lib.operations import Operation
 from pyconsul.lib.timeslice import await_sliced
 from pyconsul.timeline.archive import decode_archive, encode_archive
 from pyconsul.types.errors import format_os_error
+from pyconsul_support.system import file_types
 from pyconsul_support.system.atomic_files import replace_file
 
 log = logging.getLogger("server")
@@ -48,7 +49,7 @@ class HistoryFile:
 
     async def load(self) -> None:
         """Load the saved history; call this before the Raft log is applied."""
-        if not self._path.exists():
+        if not file_types.exists(self._path):
             return
         try:
             data = await asyncio.to_thread(self._path.read_bytes)

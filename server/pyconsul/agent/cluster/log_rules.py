@@ -41,6 +41,7 @@ from pyconsul.types.errors import (
 from pyconsul.types.messages import EmptyRequest
 from pyconsul.types.operator import LogRulesStatus
 from pyconsul_client.backoff import backoff_delay
+from pyconsul_support.system import file_types
 from pyconsul_support.system.atomic_files import replace_file
 
 log = logging.getLogger("server")
@@ -112,8 +113,12 @@ def mark_unversioned_log(data_dir: str) -> None:
     directory = Path(data_dir)
     path = directory / "raft" / FILE
     try:
-        if data_dir and path.with_name("state").exists() and not path.exists():
-            rules = V2 if (directory / _RULES_2_FILE).exists() else V1
+        if (
+            data_dir
+            and file_types.exists(path.with_name("state"))
+            and not file_types.exists(path)
+        ):
+            rules = V2 if file_types.exists(directory / _RULES_2_FILE) else V1
             _write(path, rules)
             log.info("found the log of an earlier release: rules=%d", rules.version)
     except OSError as error:
@@ -172,7 +177,7 @@ def _read_or_create(path: Path, rules: Rules | None) -> Rules | None:
     created with the version of ``rules``.
     """
     try:
-        if not path.exists():
+        if not file_types.exists(path):
             _write(
                 path,
                 rules,
@@ -196,7 +201,9 @@ def _read_consul_rules(directory: Path, state: StateStore) -> None:
     state.consul_rules_since = _read_index(directory / CONSUL_RULES_FILE)
     state.consul_entries_since = _read_index(directory / CONSUL_ENTRIES_FILE)
     sessions, path = state.session_check_rules, directory / CONSUL_SESSIONS_FILE
-    is_empty = path.exists() and not path.stat().st_size  # It can lack the index.
+    is_empty = (
+        file_types.exists(path) and not path.stat().st_size
+    )  # It can lack the index.
     sessions.consul_log_end = 1 if is_empty else _read_index(path, default=0)
 
 
@@ -221,12 +228,14 @@ def _read_range(path: Path) -> VirtualRange:
 
 def read_rules(directory: Path, state: StateStore) -> None:
     """Give an empty store the rules of a stopped server; raises ``StartError``."""
-    if not (path := directory / FILE).exists():
+    if not file_types.exists(path := directory / FILE):
         raise StartError(f"{path} is missing: start this version of the server once")
     if (rules := _read_or_create(path, None)) is not None:
         _read_consul_rules(directory, state)
         state.virtual_ips.range = _read_range(directory / VIRTUAL_RANGE_FILE)
-        state.start_with(rules, is_old_log=not (directory / NEW_LOG_FILE).exists())
+        state.start_with(
+            rules, is_old_log=not file_types.exists(directory / NEW_LOG_FILE)
+        )
 
 
 class LogRules:
@@ -272,7 +281,9 @@ class LogRules:
             _save_range(
                 path.with_name(VIRTUAL_RANGE_FILE), self._state.virtual_ips.range
             )
-        is_old_log = path is not None and not path.with_name(NEW_LOG_FILE).exists()
+        is_old_log = path is not None and not file_types.exists(
+            path.with_name(NEW_LOG_FILE)
+        )
         self._state.start_with(rules, is_old_log=is_old_log)
         if rules is None:
             self._driver.pause_applying()
@@ -343,7 +354,9 @@ class LogRules:
         if errors and len(errors) == len(results):
             raise errors[0]
         directory = self._directory
-        is_imported = directory is not None and (directory / TAKEN_OVER_FILE).exists()
+        is_imported = directory is not None and file_types.exists(
+            directory / TAKEN_OVER_FILE
+        )
         end = self._driver.last_log_index + 1 if is_imported else 0
         own = _NEW_LOG._replace(consul_log_end=end)
         return next((result for result in results if isinstance(result, _Start)), own)

@@ -40,6 +40,7 @@ from pyconsul.types.durations import SECOND, format_duration
 from pyconsul.types.errors import StartError, TooLargeError
 from pyconsul_support.formats.host_port import join_host_port
 from pyconsul_support.platform.permissions import make_directories
+from pyconsul_support.system import file_types
 
 DEAD_NODE_RECLAIM_S = 30.0
 """Seconds after which a failed node's name can be reused with a new ID and address."""
@@ -93,7 +94,7 @@ def lan_options(config: AgentConfig, known: Known) -> PoolOptions:
         }
         tags = lan_tags(replace(_server_tags(config), segments=listeners))
         snapshot = _file(config, "local.snapshot")
-        has_run = snapshot is not None and snapshot.exists()
+        has_run = snapshot is not None and file_types.exists(snapshot)
         tags = _fitted(tags | {UNSYNCED_TAG: "1"} if has_run else tags)
     else:
         rejoin = config.advertise_reconnect_timeout

@@ -9,6 +9,7 @@ from pathlib import Path
 from pyconsul.endpoints.server_features import OlderServers
 from pyconsul.net.raft.driver import RaftDriver
 from pyconsul.types.errors import format_os_error
+from pyconsul_support.system import file_types
 from pyconsul_support.system.atomic_files import replace_file
 
 log = logging.getLogger("server")
@@ -27,7 +28,7 @@ POLL_S = 10.0
 def has_consul_backup(directory: Path) -> bool:
     """Return whether the operator still keeps the files of an import."""
     # Without an import, such a name is the operator's own, and must change nothing.
-    is_imported = (directory / TAKEN_OVER_FILE).exists()
+    is_imported = file_types.exists(directory / TAKEN_OVER_FILE)
     return is_imported and any(directory.glob(f"{CONSUL_BACKUP}*"))
 
 

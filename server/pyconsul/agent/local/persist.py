@@ -34,6 +34,7 @@ from pyconsul.types.records import HealthCheck, NodeService, Record
 from pyconsul_support.platform.files import remove, replace, sync_file
 from pyconsul_support.platform.permissions import make_directories
 from pyconsul_support.redaction import SecretStr, hide_secrets
+from pyconsul_support.system import file_types
 from pyconsul_support.system.atomic_files import (
     TEMP_SUFFIX,
     open_temp_file,
@@ -389,7 +390,10 @@ class Persistence:
             with contextlib.suppress(OSError, msgspec.MsgspecError, ChecksumError):
                 loaded = _record(self._read(str(path)), record)
                 target = Path(self._path(kind, id_of(loaded)))
-                if target.exists() and target.stat().st_mtime >= path.stat().st_mtime:
+                if (
+                    file_types.exists(target)
+                    and target.stat().st_mtime >= path.stat().st_mtime
+                ):
                     path.unlink()
                 elif id_of(loaded):
                     path.replace(target)
@@ -469,7 +473,7 @@ def registered_ids(data_dir: str, kind: str) -> list[str]:
     ids: list[str] = []
     with contextlib.suppress(FileNotFoundError):
         for path in Path(data_dir, kind).iterdir():
-            if path.name.endswith(TEMP_SUFFIX) or not path.is_file():
+            if path.name.endswith(TEMP_SUFFIX) or not file_types.is_file(path):
                 continue
             with path.open("rb") as file:
                 text = file.read(MAX_FILE)
@@ -518,7 +522,11 @@ def unreadable_files(data_dir: str) -> Iterator[str]:
     }
     for kind, record in kinds.items():
         try:
-            paths = [path for path in Path(data_dir, kind).iterdir() if path.is_file()]
+            paths = [
+                path
+                for path in Path(data_dir, kind).iterdir()
+                if file_types.is_file(path)
+            ]
         except FileNotFoundError:
             continue
         except OSError as error:

@@ -10,6 +10,7 @@ from pathlib import Path
 from pyconsul.agent.local.tokens import AgentTokens
 from pyconsul.config.model import AgentConfig
 from pyconsul.types.errors import ConsulError
+from pyconsul_support.system import file_types
 
 log = logging.getLogger("agent")
 
@@ -21,7 +22,7 @@ async def reload_tokens(
 
     def read() -> Mapping[str, str]:
         # A pipe can be read only once, and opening it again could block.
-        if any(Path(path).is_fifo() for path in config.config_sources):
+        if any(file_types.is_fifo(Path(path)) for path in config.config_sources):
             return {}
         return load_config().acl_tokens
 

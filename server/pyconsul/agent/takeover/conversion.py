@@ -23,6 +23,7 @@ from pyconsul.net.consul_store.snapshots import is_consul_snapshot
 from pyconsul.net.disk.hard_state import SPARE_FILE
 from pyconsul_support.platform.files import open_descriptor, replace, sync_file
 from pyconsul_support.platform.permissions import set_owner
+from pyconsul_support.system import file_types
 from pyconsul_support.system.atomic_files import replace_file, sync_directory
 
 LOG = "log"
@@ -158,7 +159,7 @@ class Conversion:
         """
         backup = self._new_backup(PYCONSUL_BACKUP)
         for name in _REPLACED:
-            if (self.directory / name).is_file():
+            if file_types.is_file(self.directory / name):
                 shutil.copy(self.directory / name, backup / name)
         self._link_snapshots(backup, of_consul=False)
         self._seal_tree(backup)
@@ -173,7 +174,7 @@ class Conversion:
         for name in (WAL_DIRECTORY, BOLT_FILE):  # ``raft.db`` hides an older WAL.
             if os.path.lexists(self.directory / name):
                 move(self.directory / name, backup / name)
-        if (self.directory / TAKEN_OVER_FILE).exists():
+        if file_types.exists(self.directory / TAKEN_OVER_FILE):
             replace_file(self.directory / BOLT_FILE, GUARD, 0o644, lasting=True)
         for path in linked:
             shutil.rmtree(path)
@@ -206,7 +207,7 @@ class Conversion:
         """Replace pyconsul's files with the staged ones, and return the backup."""
         database, stale = self.directory / BOLT_FILE, self.directory / STALE_BOLT_FILE
         if not self.has_guard:
-            if database.exists():
+            if file_types.exists(database):
                 stale.unlink(missing_ok=True)
                 link_or_copy(database, stale)
                 _seal(stale, self.directory.stat())
@@ -220,12 +221,12 @@ class Conversion:
         self.check_resumable()
         # An earlier attempt might have been killed between a rename and its sync.
         for path in filter(
-            Path.exists, (self.old, self.new, self._staging, self.directory)
+            file_types.exists, (self.old, self.new, self._staging, self.directory)
         ):
             sync_directory(path)
-        is_import = (self.new / LOG).exists()
+        is_import = file_types.exists(self.new / LOG)
         backup = None
-        if self.old.exists():
+        if file_types.exists(self.old):
             for name in _REPLACED:
                 if os.path.lexists(self.directory / name):
                     move(self.directory / name, self.old / name)
@@ -260,7 +261,7 @@ def link_or_copy(source: Path, target: Path) -> None:
 
 
 def _names(directory: Path) -> list[str]:
-    return os.listdir(directory) if directory.is_dir() else []
+    return os.listdir(directory) if file_types.is_dir(directory) else []
 
 
 def _seal(path: Path, owner: os.stat_result) -> None:

@@ -33,6 +33,7 @@ from pyconsul.net.disk.segments import write_segments
 from pyconsul.net.disk.snapshots import write_meta
 from pyconsul.raft.messages import Entry
 from pyconsul.types.errors import StartError, format_os_error
+from pyconsul_support.system import file_types
 
 log = logging.getLogger("server")
 PROGRESS_S = 2.0
@@ -146,7 +147,7 @@ class Importer:
         write_hard_state(new, found.hard_state)
         mark_rules_unknown(new)
         (new / TAKEN_OVER_FILE).touch(0o600)
-        if (database := self._directory / BOLT_FILE).exists():
+        if file_types.exists(database := self._directory / BOLT_FILE):
             link_or_copy(database, self._conversion.old / BOLT_FILE)
         self._conversion.stage_guard()
 

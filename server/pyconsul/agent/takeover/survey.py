@@ -32,6 +32,7 @@ from pyconsul.raft.messages import (
     SnapshotMeta,
 )
 from pyconsul_support.platform.files import lock, open_descriptor
+from pyconsul_support.system import file_types
 
 UNKNOWN_CANDIDATE = "address:"
 """The prefix of a vote whose address has no known ID. It matches no candidate."""
@@ -78,7 +79,9 @@ def find_consul_data(directory: Path, choice: Choice | None = None) -> Path | No
         choice = choice or compare_logs(directory)
         if choice is None:
             return None
-        if choice.newer is Newer.UNKNOWN and (directory / TAKEN_OVER_FILE).exists():
+        if choice.newer is Newer.UNKNOWN and file_types.exists(
+            directory / TAKEN_OVER_FILE
+        ):
             raise StoreError(
                 f"{path} was written after pyconsul took over this directory, so "
                 f"{directory / LOG} might be stale, and {choice.reason}. Move the one "
@@ -96,7 +99,7 @@ def find_consul_data(directory: Path, choice: Choice | None = None) -> Path | No
 def lock_consul(directory: Path, closing: contextlib.ExitStack) -> None:
     """Take the locks that a running Consul holds; raises ``ConsulRunningError``."""
     for name in (consul_log.BOLT_FILE, consul_log.WAL_META_FILE):
-        if not (path := directory / name).exists():
+        if not file_types.exists(path := directory / name):
             continue
         # NFS grants an exclusive lock only on a file that is open for writing.
         flags = os.O_RDWR if os.access(path, os.W_OK) else os.O_RDONLY

@@ -20,6 +20,7 @@ from pyconsul.net.disk.store import RecoveredState
 from pyconsul.net.disk.writer import DiskStore
 from pyconsul.raft.messages import COMMAND, Entry
 from pyconsul.types.errors import CorruptLogError
+from pyconsul_support.system import file_types
 
 _READ_BYTES = 1 << 20
 
@@ -123,5 +124,5 @@ def _contradict(ours: Entry, theirs: Entry, committed: int) -> bool:
 
 
 def _written_at(store: Path) -> float:
-    files = store.iterdir() if store.is_dir() else [store]
+    files = store.iterdir() if file_types.is_dir(store) else [store]
     return max((file.stat().st_mtime for file in files), default=0.0)

@@ -14,6 +14,7 @@ from pyconsul.net.consul_store.bolt_writer import write_bolt
 from pyconsul.net.consul_store.errors import DamagedError, StoreError
 from pyconsul.raft.messages import Entry
 from pyconsul.types.gomsgpack import msgpack
+from pyconsul_support.system import file_types
 
 BOLT_FILE = "raft.db"
 WAL_DIRECTORY = "wal"
@@ -60,7 +61,9 @@ def read_entries(directory: Path, first: int) -> Iterator[Entry]:
             continue
         segment_path = path.with_name(segment.file_name)
         # Consul lists a new segment before it creates the file.
-        if segment is segments[-1] and not (segment.max_index or segment_path.exists()):
+        if segment is segments[-1] and not (
+            segment.max_index or file_types.exists(segment_path)
+        ):
             return
         with _opened(segment_path) as file:
             yield from (e for e in wal.read_segment(file, segment) if e.index >= first)
@@ -122,7 +125,7 @@ def _database(directory: Path) -> Path | None:
     if path is None or path.name == BOLT_FILE:
         return path
     meta = directory / WAL_META_FILE
-    if meta.exists() and meta.stat().st_size:
+    if file_types.exists(meta) and meta.stat().st_size:
         return meta
     if any(name.endswith(".wal") for name in os.listdir(path)):
         raise DamagedError(f"{meta} is missing or empty")

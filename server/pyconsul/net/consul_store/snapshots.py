@@ -14,6 +14,7 @@ import msgspec
 from pyconsul.net.consul_store.checksums import crc64
 from pyconsul.net.consul_store.errors import DamagedError, UnsupportedError
 from pyconsul.raft.messages import Configuration, Peer, SnapshotMeta
+from pyconsul_support.system import file_types
 from pyconsul_support.system.atomic_files import replace_file, replacing
 
 META_BYTES_MAX = 1 << 20
@@ -66,7 +67,7 @@ class ConsulSnapshot(NamedTuple):
 
 def newest_directory(snapshots: Path, *, skip_own: bool = False) -> Path | None:
     """Return the newest complete snapshot; ``skip_own`` omits pyconsul's snapshots."""
-    names = os.listdir(snapshots) if snapshots.is_dir() else ()
+    names = os.listdir(snapshots) if file_types.is_dir(snapshots) else ()
     matches = [*filter(None, map(_NAME.fullmatch, names))]
     if skip_own:
         matches = [m for m in matches if not _has_field(snapshots / m[0], b'"SHA256"')]

@@ -17,6 +17,7 @@ import msgspec
 from pyconsul.net.disk.segments import write_all
 from pyconsul.raft.messages import HardState
 from pyconsul_support.platform.files import open_descriptor, replace, sync_file
+from pyconsul_support.system import file_types
 from pyconsul_support.system.atomic_files import replace_file, sync_directory
 
 STATE_FILE = "state"
@@ -62,7 +63,7 @@ def reserve_hard_state(directory: Path) -> None:
 def _has_spare(directory: Path) -> bool:
     # A file with a second name might be the current state, or part of a backup.
     spare = directory / SPARE_FILE
-    return spare.exists() and spare.stat().st_nlink == 1
+    return file_types.exists(spare) and spare.stat().st_nlink == 1
 
 
 def _replace_with_spare(directory: Path, data: bytes) -> None:

@@ -29,6 +29,7 @@ from pyconsul.lib.checksummed_json import ChecksumError, add_checksum, verify_ch
 from pyconsul.net.consul_store.snapshots import is_consul_snapshot
 from pyconsul.raft.messages import Configuration, Peer, SnapshotMeta
 from pyconsul_support.platform.files import open_directory, sync_file
+from pyconsul_support.system import file_types
 from pyconsul_support.system.atomic_files import sync_directory
 
 _log = logging.getLogger(__name__)
@@ -126,7 +127,7 @@ class SnapshotFiles:
             self.directory.mkdir(parents=True, exist_ok=True, mode=0o700)
             for leftover in self.directory.glob("*.tmp"):
                 shutil.rmtree(leftover, ignore_errors=True)
-        elif not self.directory.exists():
+        elif not file_types.exists(self.directory):
             return None
         for path in self._newest_first():
             try:
@@ -189,7 +190,7 @@ class SnapshotFiles:
         names = [
             p
             for p in self.directory.iterdir()
-            if p.is_dir()
+            if file_types.is_dir(p)
             and len(parts := p.name.split("-")) == 3
             and all(part.isdecimal() for part in parts)
             and not is_consul_snapshot(p)  # It belongs to a log that Consul left here.

@@ -15,6 +15,7 @@ import msgspec
 
 from pyconsul.raft.messages import NONVOTER, VOTER, Configuration, Peer, SnapshotMeta
 from pyconsul.types.errors import StartError
+from pyconsul_support.system import file_types
 from pyconsul_support.system.atomic_files import replace_file, sync_directory
 from pyconsul_support.system.text_file import decoded
 
@@ -148,6 +149,6 @@ def end_recovery(directory: Path) -> None:
 def write_peers_info(directory: Path) -> None:
     """Write the recovery instructions to ``peers.info`` if that file is missing."""
     path = directory / INFO_FILE
-    if not path.exists():
+    if not file_types.exists(path):
         directory.mkdir(parents=True, exist_ok=True, mode=0o700)
         path.write_text(_HELP)

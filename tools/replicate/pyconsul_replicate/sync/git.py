@@ -12,6 +12,7 @@ from pathlib import Path
 
 from pyconsul_support.platform.paths import IGNORES_CASE, with_slashes
 from pyconsul_support.platform.processes import find_program
+from pyconsul_support.system import file_types
 from pyconsul_support.system.file_watcher import Stamp, stamp
 
 from .snapshot import BusyError, Severity, Unknown
@@ -71,7 +72,7 @@ class Checkout:
         self._top = top
         self._directory = directory
         self._git_dir = Path(top, ".git")
-        if self._git_dir.is_file():  # It is a submodule or a linked work tree.
+        if file_types.is_file(self._git_dir):  # A submodule or a linked work tree
             with suppress(_NoGitError, ValueError):  # ``inspect`` reports the error.
                 found = self._git("rev-parse", "--absolute-git-dir")
                 self._git_dir = Path("".join(found).removesuffix("\n"))

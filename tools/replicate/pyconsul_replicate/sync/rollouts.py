@@ -12,6 +12,7 @@ from pyconsul_client.advice import CLI_SETTINGS
 from pyconsul_client.errors import ApiError, ClientError
 from pyconsul_client.options import Options
 from pyconsul_client.records import KVPair
+from pyconsul_support.system import file_types
 from pyconsul_support.system.terminal import printable
 from pyconsul_toolkit.rollout.shared.revert import Recorded, Restore
 from pyconsul_toolkit.rollout.shared.stamps import KeySource
@@ -65,7 +66,7 @@ def _default_records(
     for name in {f"{source.path}/", *(p.key[: p.key.rfind("/") + 1] for p in current)}:
         prefixes.update(name[: at + 1] for at, mark in enumerate(name) if mark == "/")
     for prefix in sorted(prefixes):
-        if (path := undo.default_path(options, prefix)).exists():
+        if file_types.exists(path := undo.default_path(options, prefix)):
             yield undo.load(path, prefix)
 
 

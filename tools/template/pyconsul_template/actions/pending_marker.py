@@ -74,7 +74,7 @@ class _Marker:
         # Other programs can change the output's ctime, so it is the last choice.
         if not times and attributes.has_time_mark(self.output, self.attribute):
             with suppress(OSError):
-                times.append(os.stat(self.output).st_ctime)
+                times.append(os.stat(self.output).st_ctime_ns / 1e9)
         return max(times, default=None)
 
     def create_state_file(self) -> bool:

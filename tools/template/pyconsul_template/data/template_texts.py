@@ -9,6 +9,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from pyconsul_support.system import file_types
 from pyconsul_template.settings.plans import TemplatePlan, TemplateSource
 
 log = logging.getLogger("pyconsul_template")
@@ -105,6 +106,6 @@ def source_with(plan: TemplatePlan, texts: Texts) -> TemplateSource:
 
 def _read(path: Path, before: bytes | None) -> bytes | None:
     try:
-        return path.read_bytes() if path.is_file() else before
+        return path.read_bytes() if file_types.is_file(path) else before
     except OSError:
         return before

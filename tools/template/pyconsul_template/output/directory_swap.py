@@ -22,6 +22,7 @@ from msgspec import Struct
 from pyconsul_support.platform.files import ONLY_DIRECTORY, sync_file
 from pyconsul_support.platform.links.trusted import Location, open_trusted, read_bytes
 from pyconsul_support.platform.permissions import set_mode
+from pyconsul_support.system import file_types
 from pyconsul_template.errors import OutputError, WriteError
 from pyconsul_template.output.files import (
     NEW_DIRECTORY_MODE,
@@ -56,8 +57,8 @@ def live_files(path: Path) -> dict[str, Path] | None:
     Raises ``OutputError`` if ``path`` exists but is not a symbolic link.
     """
     with file_errors(path):
-        if not path.is_symlink():
-            if path.exists():
+        if not file_types.is_symlink(path):
+            if file_types.exists(path):
                 text = f"{path}: exists and is not a symbolic link; move it away first"
                 raise OutputError(text)
             return None
@@ -83,7 +84,7 @@ def _directory_of(link: Path) -> Path | None:
 
 def _target_to_restore(link: Path) -> str | None:
     """Return the text for a link of this user that leads to the same directory."""
-    if not link.is_symlink() or (real := _directory_of(link)) is None:
+    if not file_types.is_symlink(link) or (real := _directory_of(link)) is None:
         return None
     # The link's own text could lead elsewhere by then, with the trust of a new owner.
     return os.path.relpath(real, real_path(link.parent))
@@ -207,7 +208,10 @@ def undo(swap: Swap) -> None:
     link no longer points to the new directory of ``swap``.
     """
     with file_errors(swap.path):
-        if not swap.path.is_symlink() or os.readlink(swap.path) != swap.directory.name:
+        if (
+            not file_types.is_symlink(swap.path)
+            or os.readlink(swap.path) != swap.directory.name
+        ):
             return
         if swap.before is None:
             remove(Target(path=swap.path))

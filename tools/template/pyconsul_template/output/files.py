@@ -35,6 +35,7 @@ from pyconsul_support.platform.links.trusted import (
     pinned,
     read_bytes,
 )
+from pyconsul_support.system import file_types
 from pyconsul_support.system.atomic_files import TEMP_SUFFIX, replace_file
 from pyconsul_template.errors import OutputError, WriteError
 from pyconsul_template.settings.plans import Target
@@ -145,7 +146,7 @@ def _fix_mode(file: int | Path, now: os.stat_result, target: Target) -> None:
 
 def final_path(target: Target) -> Path:
     """Return the file that a write replaces, after following symbolic links."""
-    if target.replaces_links and target.path.is_symlink():
+    if target.replaces_links and file_types.is_symlink(target.path):
         return real_path(target.path.parent) / target.path.name
     return real_path(target.path)
 
@@ -154,7 +155,7 @@ def stage(target: Target, content: bytes) -> TemporaryOutput:
     """Write ``content`` to a synced temporary file; raises ``OutputError``."""
     if target.root is not None:  # Before any directory is created.
         check_inside(target.path, final_path(target), target.root)
-    follows = not (target.replaces_links and target.path.is_symlink())
+    follows = not (target.replaces_links and file_types.is_symlink(target.path))
     create = NEW_DIRECTORY_MODE if target.create_directories else 0
     with file_errors(target.path):
         if _is_stream(target.path):

@@ -17,6 +17,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from pyconsul_support.platform.links.trusted import open_trusted
+from pyconsul_support.system import file_types
 from pyconsul_template.actions.commands import Change
 from pyconsul_template.data.result import Write
 from pyconsul_template.errors import OutputError
@@ -93,7 +94,7 @@ class FileTransaction:
                 atomic="never" if in_place else "prefer",
             )
             if write.is_appended:
-                if write.content or not write.path.exists():
+                if write.content or not file_types.exists(write.path):
                     self._append(target, write.content)
                     # No later rollback: other writers might have appended by then.
                     irreversible = replace(plan, rolls_back=False)

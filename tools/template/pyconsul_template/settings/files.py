@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from pyconsul_support.settings import config_files as directories
 from pyconsul_support.settings import schema
+from pyconsul_support.system import file_types
 from pyconsul_template.errors import ConfigError
 from pyconsul_template.settings import vault_agent
 from pyconsul_template.settings.schema import Decimal, FileConfig, is_plausible_mode
@@ -55,7 +56,7 @@ def config_files(path: Path) -> list[Path]:
     For a file, this is the path itself. For a directory, it is every file in it that
     looks like a configuration file.
     """
-    if path.is_dir():
+    if file_types.is_dir(path):
         return [Path(file) for file in _walk(str(path)) if directories.is_likely(file)]
     return [path]
 

@@ -16,6 +16,7 @@ from pyconsul_client.options import read_nested_cas
 from pyconsul_support.limits import Limit
 from pyconsul_support.outbound import http_client, tls_context
 from pyconsul_support.secret_values import quotable_path
+from pyconsul_support.system import file_types
 
 from ..vault_settings import DEFAULT_ADDRESS, VaultSettings, VaultTls
 from .errors import (
@@ -251,7 +252,7 @@ def _tls_context(tls: VaultTls) -> ssl.SSLContext:
         elif tls.ca_path:
             setting = f"vault.ssl.ca_path or VAULT_CAPATH: {tls.ca_path}"
             context = tls_context(host_cas=False)
-            for path in filter(Path.is_file, sorted(Path(tls.ca_path).iterdir())):
+            for path in filter(file_types.is_file, sorted(Path(tls.ca_path).iterdir())):
                 context.load_verify_locations(path)
             if nested := read_nested_cas(tls.ca_path):
                 context.load_verify_locations(cadata="\n".join(nested))

@@ -26,6 +26,7 @@ from pyconsul.raft.messages import COMMAND, NOOP, Entry
 from pyconsul.state import commands
 from pyconsul.state.store import StateStore
 from pyconsul.types.consul_versions import Version
+from pyconsul_support.system import file_types
 from pyconsul_support.system.atomic_files import replacing
 
 _TRAILING_ENTRIES = 1024
@@ -52,12 +53,12 @@ def export(directory: Path, version: Version, ignored: Collection[str] = ()) -> 
             return f"{directory} is in Consul's format. You can start Consul."
         if not conversion.has_own_log:
             raise StoreError(f"{directory} has no Raft log")
-        if (directory / PEERS_FILE).exists():
+        if file_types.exists(directory / PEERS_FILE):
             raise StoreError(
                 f"{directory / PEERS_FILE} exists, and Consul's recovery can fail on "
                 "this log. Start pyconsul to finish the recovery, or delete the file"
             )
-        if (directory / RECOVERY_FILE).exists():
+        if file_types.exists(directory / RECOVERY_FILE):
             raise StoreError(
                 f"the recovery with {PEERS_FILE} has not finished. Start pyconsul, and "
                 "wait until the servers have a leader"

@@ -13,6 +13,7 @@ from pyconsul.cli.output import line
 from pyconsul.types.consul_versions import Version
 from pyconsul.types.errors import ConsulError
 from pyconsul_client.commandline import DIRECTORY, Flag, Flags
+from pyconsul_support.system import file_types
 
 OLDEST_HAND_BACK = (1, 20)
 
@@ -43,7 +44,7 @@ def _hand_back(flags: Flags) -> int:
     version = _parse_version(flags.text("consul-version"))
     if (ignored := flags.text("ignore")) not in ("", "manual-virtual-ips"):
         raise CommandError("-ignore accepts only the value manual-virtual-ips")
-    if not directory.is_dir():
+    if not file_types.is_dir(directory):
         raise CommandError(
             f"{directory} does not exist. Pass the data_dir of a server; a client "
             "agent's needs no conversion"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+from pyconsul_support.system import file_types
 from pyconsul_template.actions.haproxy.connection import Worker
 
 BYTES_MAX = 64 * 1024 * 1024
@@ -60,7 +61,7 @@ def _read_before(path: Path, files: list[Path]) -> bytes | None:
 def _read(local: list[Path]) -> bytes | None:
     try:
         size = sum(file.stat().st_size for file in local)
-        if size > BYTES_MAX or not all(file.is_file() for file in local):
+        if size > BYTES_MAX or not all(file_types.is_file(file) for file in local):
             return None
         return b"\n".join(file.read_bytes() for file in local)
     except OSError, ValueError:

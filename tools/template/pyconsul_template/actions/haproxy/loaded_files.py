@@ -9,6 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from pyconsul_support.system import file_types
 from pyconsul_template.actions.haproxy import certificates, patterns, routing
 from pyconsul_template.actions.haproxy.connection import Worker
 from pyconsul_template.actions.haproxy.errors import ReloadRequiredError
@@ -46,7 +47,7 @@ def might_name_new_backend(
     name, uses = os.fsencode(path.name), list[bytes]()
     for each in configurations:
         with suppress(OSError):
-            if each.is_file():
+            if file_types.is_file(each):
                 uses += (
                     line for line in each.read_bytes().split(b"\n") if name in line
                 )

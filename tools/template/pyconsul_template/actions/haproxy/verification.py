@@ -17,6 +17,7 @@ from pathlib import Path
 
 from msgspec import Struct
 
+from pyconsul_support.system import file_types
 from pyconsul_template.actions.haproxy.connection import Worker
 from pyconsul_template.actions.haproxy.diff import Backend, Outline, backend_texts
 from pyconsul_template.actions.haproxy.errors import ReloadRequiredError
@@ -73,7 +74,7 @@ async def read_files(paths: Iterable[Path]) -> dict[Path, File]:
         files: dict[Path, File] = {}
         for path in paths:
             with contextlib.suppress(OSError):
-                if path.is_file():
+                if file_types.is_file(path):
                     content, changed_at = path.read_bytes(), path.stat().st_ctime
                     # The clock of a file server can be ahead.
                     files[path] = File(content, min(changed_at, time.time()))

@@ -167,4 +167,8 @@ def strftime(value: str, second: Any = None, utc: bool = False) -> str:
 
 def to_datetime(value: Any, format: str = "%Y-%m-%d %H:%M:%S") -> datetime:
     """Parse a date and time."""
+    directives = set(re.findall("%[EO]?(.)", format))
+    if directives & set("de") and not directives & set("YyGCcxFD"):
+        # Python 3.15 rejects a day without a year, which used to mean 1900.
+        return datetime.strptime(f"1900 {value}", f"%Y {format}")
     return datetime.strptime(str(value), format)
