@@ -6,7 +6,7 @@ In a legacy rule, every resource name is matched as a prefix.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 from pyconsul.acl.rules import NAMED_RESOURCES, blocks, load, rules_in
@@ -14,6 +14,7 @@ from pyconsul.lib.timeslice import SlicedWork, for_each, run_to_end
 from pyconsul.types.errors import ConsulError
 
 _FAILURE = "Failed to parse rules"
+_DEPTH_MAX = 800
 _encode = json.JSONEncoder().iterencode
 _encode_unicode = json.JSONEncoder(ensure_ascii=False).iterencode
 
@@ -32,12 +33,26 @@ def translate_steps(text: str, *, is_stored: bool = False) -> SlicedWork[str]:
     yield from rules_in(document)
     yield  # One string of megabytes takes a whole step to parse, encode or join.
     pieces: list[str] = []
-    try:
-        yield from for_each(_format_rules(document), pieces.append)
-    except RecursionError:  # Each label of a block is one more level.
-        raise ConsulError(f"{_FAILURE}: nested too deeply") from None
+    yield from _check_depth(document)
+    yield from for_each(_format_rules(document), pieces.append)
     yield
     return "".join(pieces[1:])
+
+
+def _check_depth(document: dict[str, Any]) -> SlicedWork[None]:
+    """Keep the encoder below the recursion limit. Each label adds two levels."""
+    level: list[Any] = [document]
+    for _ in range(_DEPTH_MAX):
+        parents, level = level, []
+        yield from for_each(map(_children, parents), level.extend)
+        if not level:
+            return
+    raise ConsulError(f"{_FAILURE}: nested too deeply")
+
+
+def _children(value: Any) -> Iterable[Any]:
+    kind: type = value.__class__
+    return value.values() if kind is dict else value if kind is list else ()
 
 
 def _format_rules(document: dict[str, Any]) -> Iterator[str]:
