@@ -3,12 +3,15 @@
 `wine.py` installs this file as `sitecustomize`.
 """
 
+import _winapi
 import os
 import sys
 from contextlib import suppress
 
 # Without this module, `platform` reads the version of Windows in another way.
 sys.modules["_wmi"] = None
+# Without this function, `shutil` copies a file itself.
+del _winapi.CopyFile2
 
 
 def _getppid():

@@ -205,7 +205,10 @@ def test_a_stop_during_a_restart_leaves_the_cluster(site, moment, how):
     assert client.process.wait(60) == 0
     command.kill()
     finish(command)
-    site.server.eventually("/v1/catalog/node/c1", lambda node: not node)
+    # A lookup of "c1" would also find a node whose random ID starts with it.
+    site.server.eventually(
+        "/v1/catalog/nodes", lambda nodes: "c1" not in [one["Node"] for one in nodes]
+    )
     polling.until(lambda: not _is_open(site.address, 8500))
     assert not (site.folder / "pid").exists()
 
