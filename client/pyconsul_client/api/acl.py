@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import builtins
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 from msgspec.json import Decoder
@@ -16,6 +16,8 @@ from ..arguments import name_in
 from ..caller import PLAIN, Caller, Found, Read, encode, merged
 from ..errors import ApiError
 from ..records import Record
+
+T = TypeVar("T")  # Earlier releases have offered this name.
 
 
 class ACLLink(Record, frozen=True, kw_only=True):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import builtins
 from collections.abc import AsyncIterator, Callable
+from typing import TypeVar
 
 import msgspec
 
@@ -12,6 +13,8 @@ from ..caller import PLAIN, Caller, Found, Page, Read, decode
 from ..errors import ProtocolError
 from ..records import KVPair
 from .kv_history import KVHistoryApi
+
+T = TypeVar("T")  # Earlier releases have offered this name.
 
 _PAIRS = msgspec.json.Decoder(list[KVPair])
 _KEYS = msgspec.json.Decoder(list[str])

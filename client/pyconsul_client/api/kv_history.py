@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from datetime import UTC, datetime
+from typing import TypeVar
 
 import msgspec
 
 from ..arguments import switch, text
 from ..caller import PLAIN, Caller, Found, Read, decode
 from ..records import KVPair, Record
+
+T = TypeVar("T")  # Earlier releases have offered this name.
 
 Point = int | datetime | str
 """A Raft index, or a time as a ``datetime`` or in RFC 3339 format."""
