@@ -33,8 +33,12 @@ def translate_steps(text: str, *, is_stored: bool = False) -> SlicedWork[str]:
     yield from rules_in(document)
     yield  # One string of megabytes takes a whole step to parse, encode or join.
     pieces: list[str] = []
-    yield from _check_depth(document)
-    yield from for_each(_format_rules(document), pieces.append)
+    if not is_stored:
+        yield from _check_depth(document)
+    try:
+        yield from for_each(_format_rules(document), pieces.append)
+    except RecursionError:
+        raise ConsulError(f"{_FAILURE}: nested too deeply") from None
     yield
     return "".join(pieces[1:])
 
