@@ -72,6 +72,11 @@ def test_the_watchdog_stops_the_job_of_a_killed_lock_holder(root):
     scenarios.check_watchdog(root)
 
 
+@with_each_libc
+def test_an_unlimited_stack_does_not_allow_deeper_nesting(root):
+    scenarios.check_unlimited_stack(root, "pyconsul-template")
+
+
 @pytest.mark.parametrize("root", LIBCS, indirect=True)
 def test_the_hosts_cas_are_trusted(root):
     for name in ("ssl", "pki"):

@@ -98,6 +98,10 @@ def test_the_readme_examples_run_including_the_secure_cluster(root):
     readme_examples.check_output(root.run(readme_examples.commands()))
 
 
+def test_an_unlimited_stack_does_not_allow_deeper_nesting(root):
+    scenarios.check_unlimited_stack(root, "consul-template")
+
+
 USE_LAZY_PARTS = """
     curl -fsL localhost:8500/ui/ | grep -F '</html>'
     curl -fs localhost:8500/v1/agent/connect/ca/leaf/web | grep CertPEM

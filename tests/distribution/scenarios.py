@@ -41,3 +41,15 @@ def check_watchdog(root, tree=MOUNT):
         kill -KILL $!
         eventually test ! -e /proc/$(cat job)
     """)
+
+
+def check_unlimited_stack(root, tool):
+    """Deep nesting is rejected as it is with the default stack."""
+    root.path("deep.j2").write_text(
+        '{{ ("[" * 1000000 ~ "]" * 1000000) | parse_json | length }}'
+    )
+    output = root.run(f"""
+        ulimit -s hard
+        fails {tool} -once -dry -template=/deep.j2:/out 2>&1
+    """)
+    assert "Stack overflow" in output, output

@@ -15,6 +15,8 @@ HAS_SYSLOG = sys.platform != "win32"
 """Whether the system has a local syslog daemon."""
 _OPEN_MAX = 10240
 """The soft limit that macOS accepts if it rejects more. Source: its setrlimit(2)."""
+_STACK_BYTES = 8 << 20
+"""The default stack limit of Linux."""
 _MACHINE_IDS = (
     "/sys/class/dmi/id/product_uuid",
     "/etc/machine-id",
@@ -47,6 +49,46 @@ def raise_open_files_limit(wanted: int | None = None) -> None:
                 with contextlib.suppress(OSError, ValueError):
                     resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
                     return
+
+
+def bound_recursion() -> None:
+    """Give this thread and new ones no deeper recursion than the default stack allows.
+
+    Only the C stack limits the depth of a JSON or msgpack decoder, and each byte of
+    nested input takes about 350 bytes of it. Children inherit the resource limit, so
+    that stays unchanged.
+    """
+    if sys.platform == "linux":
+        import resource
+
+        soft, _ = resource.getrlimit(resource.RLIMIT_STACK)
+        if soft == resource.RLIM_INFINITY or soft > _STACK_BYTES:
+            import threading
+
+            threading.stack_size(_STACK_BYTES)
+            # A build can lack ctypes, and Python 3.14.0 lacks the function.
+            with contextlib.suppress(ImportError, AttributeError):
+                _protect_stack()
+
+
+def _protect_stack() -> None:
+    import ctypes
+    from ctypes import byref, c_size_t, c_void_p
+
+    libc, python = ctypes.CDLL(None), ctypes.PyDLL(None)
+    libc.pthread_self.restype = python.PyThreadState_Get.restype = c_void_p
+    attributes = (c_size_t * 16)()  # pthread_attr_t has at most 64 bytes.
+    if libc.pthread_getattr_np(c_void_p(libc.pthread_self()), attributes) != 0:
+        return  # The interpreter has failed in the same way, and assumes a small stack.
+    start, size = c_size_t(), c_size_t()
+    libc.pthread_attr_getstack(attributes, byref(start), byref(size))
+    libc.pthread_attr_destroy(attributes)
+    if size.value > _STACK_BYTES:
+        python.PyUnstable_ThreadState_SetStackProtection(
+            c_void_p(python.PyThreadState_Get()),
+            c_void_p(start.value + size.value - _STACK_BYTES),  # The stack grows down.
+            c_size_t(_STACK_BYTES),
+        )
 
 
 def open_files(process: Process) -> int:

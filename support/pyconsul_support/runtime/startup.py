@@ -17,6 +17,9 @@ def starting() -> AbstractContextManager[None]:
         from pyconsul_support.platform.init_process import exit_at_terminate
 
         exit_at_terminate()
+    from pyconsul_support.platform.host import bound_recursion
+
+    bound_recursion()
     return loading()
 
 
