@@ -95,6 +95,18 @@ async def test_a_sidecar_whose_public_listener_fails_gets_its_upstreams(servers)
 
 
 @simulated
+async def test_a_deeply_nested_public_listener_does_not_stop_the_upstreams(servers):
+    servers.instances["db", "dc1"] = [instance("127.0.1.1")]
+    # Each interpreter can decode, but not encode, some of these depths.
+    for depth in (2_000, 20_000, 30_000, 45_000, 80_000):
+        nested = '{"a":' * depth + "1" + "}" * depth
+        own = f'{{"name":"own","metadata":{{"filter_metadata":{{"a":{nested}}}}}}}'
+        proxy = sidecar("db", Config={"envoy_public_listener_json": own})
+        envoy = await Envoy().connect(Agent(servers, proxy))
+        assert any(name.startswith("db:") for name in envoy.resources["listeners"])
+
+
+@simulated
 async def test_a_slow_datacenter_does_not_delay_the_public_listener(servers):
     delay(servers, lambda _, args: args.datacenter == "dc2")
     proxy = sidecar({"DestinationName": "api", "Datacenter": "dc2"})

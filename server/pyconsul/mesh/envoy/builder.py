@@ -291,7 +291,10 @@ class ConfigBuilder:
         name: str = content.get("name") or content.get("cluster_name") or ""
         completeness = content.pop(COMPLETENESS, Completeness.COMPLETE)
         routed_to = content.pop(ROUTED_TO, ())
-        text = json.dumps(content, sort_keys=True, separators=(",", ":"))
+        try:
+            text = json.dumps(content, sort_keys=True, separators=(",", ":"))
+        except RecursionError:  # The decoder of a user's JSON needs less of the stack.
+            raise ValueError(f"{name}: nested too deeply") from None
         version = hashlib.sha256(text.encode()).hexdigest()
         needs: frozenset[str] = frozenset()
         if kind in (LISTENER, ROUTES):
