@@ -124,10 +124,6 @@ def parse_json_map(text: str) -> object:
             reason = "JSON has no comments"
         elif text.startswith("```", error.pos):
             reason += "; remove the Markdown code fence"
-        elif text[: error.pos].rstrip().endswith(",") and text.startswith(
-            ("}", "]"), error.pos
-        ):
-            reason = "illegal trailing comma before the closing bracket"
         raise ValueError(f"line {error.lineno}: {reason}") from None
     except _AmbiguousJsonError:
         raise ValueError(_locate_ambiguity(text)) from None

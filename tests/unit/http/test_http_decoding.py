@@ -46,6 +46,11 @@ def test_null_body_is_empty() -> None:
         (b'{"Node":"x', "unexpected EOF"),
         (b"nope", "invalid character 'n' looking for beginning of value"),
         (b"{x", "invalid character 'x' looking for beginning of object key string"),
+        (
+            b'{"Node":"a", }',
+            "invalid character '}' looking for beginning of object key string",
+        ),
+        (b'{"a":["x",\n]}', "invalid character ']' looking for beginning of value"),
         (b'{"a" 1}', "invalid character '1' after object key"),
         (
             b'{"a":"[" "b":1}',

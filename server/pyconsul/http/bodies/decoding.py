@@ -438,7 +438,7 @@ def _go_error_context(problem: str, before: str) -> str:
 
     ``problem`` is Python's error message, and ``before`` is the text before the error.
     """
-    if problem.startswith("Expecting property name"):
+    if problem.startswith("Expecting property name") or problem.endswith("of object"):
         return "looking for beginning of object key string"
     if problem.startswith("Expecting ':'"):
         return "after object key"
@@ -525,7 +525,10 @@ def _parse(body: bytes) -> Any:
         if error.pos >= len(text) or error.msg.startswith("Unterminated string"):
             raise DecodeError("unexpected EOF") from None
         where = _go_error_context(error.msg, text[: error.pos])
-        raise DecodeError(f"invalid character '{text[error.pos]}' {where}") from None
+        found = text[error.pos]
+        if error.msg.startswith("Illegal trailing comma"):  # Go shows the bracket.
+            found = "}" if error.msg.endswith("of object") else "]"
+        raise DecodeError(f"invalid character '{found}' {where}") from None
     except RecursionError:
         raise DecodeError("exceeded max depth") from None
 
