@@ -37,6 +37,14 @@ def decode(text: str | bytes, alphabet: bytes = STANDARD) -> bytes:
     )
 
 
+def decode_leniently(text: str) -> bytes:
+    """Unlike Go, skip foreign characters and ignore what follows the padding."""
+    first = re.match(r"[^=]*[=\s]*", text)
+    assert first
+    data = b64decode(first[0])
+    return data if len(data) % 3 else b64decode(text)  # A full group has no padding.
+
+
 def _error_offset(data: bytes, alphabet: bytes) -> int:
     """Return the byte offset that Go reports for this invalid base64 data."""
     letters = re.match(rb"[A-Za-z0-9%s\r\n]*" % re.escape(alphabet), data)

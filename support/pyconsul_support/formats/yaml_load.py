@@ -8,7 +8,6 @@ lines of aliases can expand to a billion values.
 
 from __future__ import annotations
 
-import binascii
 import re
 from collections.abc import Callable, Iterator
 from typing import Any, cast
@@ -23,6 +22,8 @@ from yaml.events import (
     SequenceEndEvent,
     SequenceStartEvent,
 )
+
+from pyconsul_support.formats.gobase64 import decode_leniently
 
 from ..secret_values import quotable
 
@@ -217,7 +218,7 @@ def scalar(event: Any) -> Any:
     name = (event.tag or "").removeprefix(_TAG)
     if name == "binary":
         try:
-            return binascii.a2b_base64(text).decode("utf-8", "surrogateescape")
+            return decode_leniently(text).decode("utf-8", "surrogateescape")
         except ValueError:  # A non-ASCII letter is not a ``binascii.Error``.
             what = "!!binary value contains invalid base64 data"
             raise _error(event.start_mark, what) from None

@@ -99,3 +99,9 @@ def test_a_base_prefix_without_digits_is_a_string(text: str) -> None:
 def test_binary_data_with_a_non_ascii_letter_is_a_yaml_error() -> None:
     with pytest.raises(YamlError, match="invalid base64"):
         parse_yaml("!!binary é")
+
+
+def test_binary_data_ends_at_its_padding() -> None:
+    assert parse_yaml("!!binary YQ==Yg==") == "a"
+    assert parse_yaml("!!binary YWJj=YQ==") == "abca"
+    assert parse_yaml("!!binary |\n  YWJj\n  YQ=\n  =\n  x\n") == "abca"

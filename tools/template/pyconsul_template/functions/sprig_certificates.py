@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import base64
 import ipaddress
 from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
@@ -13,6 +12,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import dsa, ec, ed25519, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from pyconsul_support.formats.gobase64 import decode_leniently
 from pyconsul_support.system.x509_signing import sign
 
 Names = Sequence[str] | None
@@ -37,7 +37,7 @@ def custom_certificate(certificate: str, key: str) -> dict[str, str]:
 
     Returns a map with the PEM texts under ``Cert`` and ``Key``.
     """
-    certificate, key = (base64.b64decode(part).decode() for part in (certificate, key))
+    certificate, key = (decode_leniently(part).decode() for part in (certificate, key))
     x509.load_pem_x509_certificate(certificate.encode())
     _load_key(key)
     return {"Cert": certificate, "Key": key}
