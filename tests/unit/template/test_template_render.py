@@ -259,6 +259,11 @@ def test_a_date_without_a_year_is_in_1900(views):
     assert rendered(views, text) == "1900-03-05 10:00:00"
 
 
+def test_an_invalid_date_is_shown_as_the_user_wrote_it(views):
+    with pytest.raises(TemplateError, match="'x' does not match format '%b %d'"):
+        rendered(views, "{{ 'x' | to_datetime('%b %d') }}")
+
+
 def test_include_may_not_leave_the_folder(tmp_path: Path, views: FakeViews) -> None:
     folder = tmp_path / "in"
     folder.mkdir()

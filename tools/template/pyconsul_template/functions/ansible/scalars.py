@@ -170,5 +170,9 @@ def to_datetime(value: Any, format: str = "%Y-%m-%d %H:%M:%S") -> datetime:
     directives = set(re.findall("%[EO]?(.)", format))
     if directives & set("de") and not directives & set("YyGCcxFD"):
         # Python 3.15 rejects a day without a year, which used to mean 1900.
-        return datetime.strptime(f"1900 {value}", f"%Y {format}")
+        try:
+            return datetime.strptime(f"1900 {value}", f"%Y {format}")
+        except ValueError:
+            problem = f"time data {str(value)!r} does not match format {format!r}"
+            raise ValueError(problem) from None
     return datetime.strptime(str(value), format)
