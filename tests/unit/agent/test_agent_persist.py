@@ -7,9 +7,15 @@ import json
 import os
 from hashlib import md5
 
+import pytest
 from msgspec import inspect, structs
 
-from pyconsul.agent.local.persist import Persistence, StoredCheck, StoredService
+from pyconsul.agent.local.persist import (
+    Persistence,
+    StoredCheck,
+    StoredService,
+    saved_records,
+)
 from pyconsul.config.definitions import CheckDefinition
 from pyconsul.types.records import HealthCheck, NodeService
 
@@ -164,3 +170,9 @@ def test_named_ports_are_stored_and_rewritten_as_consul_stores_them(tmp_path):
         [path] = (tmp_path / "services").iterdir()
         saved = json.loads(path.read_text())["Service"]
         assert (saved["Port"], [one["Port"] for one in saved["Ports"]]) == (0, [80, 81])
+
+
+def test_a_data_dir_that_cannot_be_examined_is_not_reported_as_empty(tmp_path):
+    assert [*saved_records(str(tmp_path), "services", StoredService)] == []
+    with pytest.raises(OSError, match="too long"):
+        next(saved_records(str(tmp_path / ("x" * 300)), "services", StoredService))

@@ -496,7 +496,9 @@ def checks_with_expectations(data_dir: str) -> Iterator[str]:
 
 def saved_records[T](data_dir: str, kind: str, record: type[T]) -> Iterator[T]:
     """Yield the readable ``services`` or ``checks``, and change no file."""
-    for path in Path(data_dir, kind).glob("[0-9a-f]" * 64):
+    if not file_types.is_dir(directory := Path(data_dir, kind)):
+        return  # Unlike ``glob``, this check reports an inaccessible ``data_dir``.
+    for path in directory.glob("[0-9a-f]" * 64):
         with contextlib.suppress(OSError, msgspec.MsgspecError, ChecksumError):
             yield _read_record(str(path), record)
 
