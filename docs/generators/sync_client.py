@@ -32,7 +32,7 @@ from __future__ import annotations
 import builtins
 import os
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, TypeVar
 
 {imports}
 from ..api.kv_history import Point
@@ -40,6 +40,8 @@ from ..caller import CLIENT_TIMEOUT, PLAIN
 from ..transport import REQUEST_TIMEOUT
 from .handles import SyncLock, SyncRegistration
 from .portal import Group, Portal
+
+T = TypeVar("T")  # ``get_type_hints`` does not see the type parameters of a class.
 '''
 WRITTEN_SEPARATELY = ("aclose", "lead")
 ASYNC_ONLY_ARGUMENTS = ("service", "transport")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import builtins
 import os
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, TypeVar
 
 from ..api.acl import (
     ACLAuthMethod,
@@ -45,6 +45,8 @@ from ..records import (
 from ..transport import REQUEST_TIMEOUT
 from .handles import SyncLock, SyncRegistration
 from .portal import Group, Portal
+
+T = TypeVar("T")  # ``get_type_hints`` does not see the type parameters of a class.
 
 
 class SyncACLObjectsApi[T](Group):

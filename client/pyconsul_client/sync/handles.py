@@ -9,7 +9,7 @@ import threading
 import time
 from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Self, cast
+from typing import TYPE_CHECKING, Self, TypeVar, cast
 
 from ..errors import ClientError, LockLostError
 from ..locks import Lock
@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from ..registration import Registration
     from .loop_thread import Loop
 
+T = TypeVar("T")  # ``get_type_hints`` does not see the type parameters of a class.
 _log = logging.getLogger("pyconsul_client")
 
 
