@@ -39,10 +39,10 @@ def decode(text: str | bytes, alphabet: bytes = STANDARD) -> bytes:
 
 def decode_leniently(text: str) -> bytes:
     """Unlike Go, skip foreign characters and ignore what follows the padding."""
-    first = re.match(r"[^=]*[=\s]*", text)
-    assert first
-    data = b64decode(first[0])
-    return data if len(data) % 3 else b64decode(text)  # A full group has no padding.
+    data = re.sub(rb"[^A-Za-z0-9+/=]", b"", text.encode("ascii"))
+    # Full groups, and then a padded one. A misplaced "=" is a foreign character.
+    padded = re.match(rb"(?:(?:=*[^=]){2}=?[^=]{2})*+(?:=*[^=]){2}(?:==|=?[^=]=)", data)
+    return b64decode(padded[0] if padded else data)
 
 
 def _error_offset(data: bytes, alphabet: bytes) -> int:

@@ -104,4 +104,5 @@ def test_binary_data_with_a_non_ascii_letter_is_a_yaml_error() -> None:
 def test_binary_data_ends_at_its_padding() -> None:
     assert parse_yaml("!!binary YQ==Yg==") == "a"
     assert parse_yaml("!!binary YWJj=YQ==") == "abca"
+    assert parse_yaml("!!binary YW=Jj") == "abc"
     assert parse_yaml("!!binary |\n  YWJj\n  YQ=\n  =\n  x\n") == "abca"
