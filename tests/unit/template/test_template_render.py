@@ -262,6 +262,8 @@ def test_a_date_without_a_year_is_in_1900(views):
 def test_an_invalid_date_is_shown_as_the_user_wrote_it(views):
     with pytest.raises(TemplateError, match="'x' does not match format '%b %d'"):
         rendered(views, "{{ 'x' | to_datetime('%b %d') }}")
+    with pytest.raises(TemplateError, match="unconverted data remains"):
+        rendered(views, "{{ 'Mar 05 x' | to_datetime('%b %d') }}")
 
 
 def test_include_may_not_leave_the_folder(tmp_path: Path, views: FakeViews) -> None:

@@ -172,7 +172,7 @@ def to_datetime(value: Any, format: str = "%Y-%m-%d %H:%M:%S") -> datetime:
         # Python 3.15 rejects a day without a year, which used to mean 1900.
         try:
             return datetime.strptime(f"1900 {value}", f"%Y {format}")
-        except ValueError:
-            problem = f"time data {str(value)!r} does not match format {format!r}"
-            raise ValueError(problem) from None
+        except ValueError as error:
+            problem = str(error).replace(repr(f"1900 {value}"), repr(str(value)))
+            raise ValueError(problem.replace(f"%Y {format}", format)) from None
     return datetime.strptime(str(value), format)
