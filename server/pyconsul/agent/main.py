@@ -113,12 +113,14 @@ of 5 ms, reading a snapshot stalls the loop for 50 ms.
 
 
 def tune_interpreter() -> None:
-    """Enable and tune the garbage collector, and set the thread switch interval."""
+    """Enable and tune the garbage collector, the threads and the recursion depth."""
     # Waiters and connections are long-lived and mostly free of cycles: with the
     # default thresholds passes over them dominate a profile of 10,000 blocked queries.
     gc.set_threshold(*GC_THRESHOLDS)
     gc.enable()
     sys.setswitchinterval(SWITCH_S)
+    platform_host.bound_recursion()  # A test agent has no program's entry point.
+    platform_host.bound_thread_stacks()
 
 
 def raise_open_files_limit() -> None:

@@ -52,23 +52,34 @@ def raise_open_files_limit(wanted: int | None = None) -> None:
 
 
 def bound_recursion() -> None:
-    """Give this thread and new ones no deeper recursion than the default stack allows.
+    """Give this thread no deeper recursion than the default stack allows.
 
     Only the C stack limits the depth of a JSON or msgpack decoder, and each byte of
     nested input takes about 350 bytes of it. Children inherit the resource limit, so
     that stays unchanged.
     """
+    if _has_large_stack():
+        # A build can lack a working ctypes, and Python 3.14.0 lacks the function.
+        with contextlib.suppress(ImportError, AttributeError, OSError):
+            _protect_stack()
+
+
+def bound_thread_stacks() -> None:
+    """Give new threads the default stack, which can be too small for foreign code."""
+    if _has_large_stack():
+        import threading
+
+        threading.stack_size(_STACK_BYTES)
+
+
+def _has_large_stack() -> bool:
     if sys.platform == "linux":
         import resource
 
         soft, _ = resource.getrlimit(resource.RLIMIT_STACK)
-        if soft == resource.RLIM_INFINITY or soft > _STACK_BYTES:
-            import threading
-
-            threading.stack_size(_STACK_BYTES)
-            # A build can lack ctypes, and Python 3.14.0 lacks the function.
-            with contextlib.suppress(ImportError, AttributeError):
-                _protect_stack()
+        return soft == resource.RLIM_INFINITY or soft > _STACK_BYTES
+    else:
+        return False
 
 
 def _protect_stack() -> None:

@@ -29,23 +29,38 @@ thread.start()
 thread.join()
 print(subprocess.check_output("ulimit -s", shell=True, text=True))
 """
+BOUNDED, UNBOUNDED = ["accepted", "rejected"], ["accepted", "accepted"]
 
 
-def run(limit, program):
+def run(limit, start):
     shell = ["sh", "-c", f'ulimit -s {limit}; exec "$@"', "-"]
-    words = [*shell, sys.executable, "-c", f"import {program}\n{DECODE}"]
+    words = [*shell, sys.executable, "-c", f"{start}\n{DECODE}"]
     return subprocess.check_output(words, text=True).split()
 
 
 @pytest.mark.parametrize("limit", ["8192", "262144", "unlimited"])
-def test_every_thread_has_the_default_depth_and_a_child_keeps_the_limit(limit):
-    assert run(limit, "pyconsul.cli.main") == [*["accepted", "rejected"] * 2, limit]
+def test_an_agents_threads_have_the_default_depth_and_a_child_keeps_the_limit(limit):
+    start = "from pyconsul.agent import main; main.tune_interpreter()"
+    assert run(limit, start) == [*BOUNDED, *BOUNDED, limit]
 
 
-@pytest.mark.parametrize("tool", ["envconsul", "replicate", "template"])
-def test_the_tools_have_the_same_depth(tool):
-    assert run("unlimited", f"pyconsul_{tool}.cli")[:2] == ["accepted", "rejected"]
+@pytest.mark.parametrize(
+    "program",
+    [
+        "pyconsul.cli.main",
+        "pyconsul_envconsul.cli",
+        "pyconsul_replicate.cli",
+        "pyconsul_template.cli",
+    ],
+)
+def test_every_program_has_the_default_depth(program):
+    assert run("unlimited", f"import {program}")[:2] == BOUNDED
+
+
+def test_the_thread_of_a_template_plugin_keeps_its_large_stack():
+    output = run("262144", "import pyconsul_template.cli")
+    assert output == [*BOUNDED, *UNBOUNDED, "262144"]
 
 
 def test_the_client_library_leaves_the_stack_to_its_application():
-    assert run("unlimited", "pyconsul_client")[:2] == ["accepted", "accepted"]
+    assert run("unlimited", "import pyconsul_client")[:2] == UNBOUNDED
