@@ -77,7 +77,8 @@ def test_processes_share_the_nodes_and_take_over(agent, tmp_path):
         assert second.wait(30) == 0
     assert not (tmp_path / "ran").exists()
     assert [check["Output"] for check in checks(agent, "ext-other")] == [""]
-    assert {check["Notes"] for check in checks(agent, "ext-")} == {"mine"}
+    own = checks(agent, ("ext-other", "ext-script", "ext-web"))
+    assert [check["Notes"] for check in own] == ["mine"] * 32
     assert [check["Type"] for check in checks(agent, "ext-web")] == ["http"] * 30
 
 
