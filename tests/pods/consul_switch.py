@@ -87,6 +87,10 @@ def server_ids(release):
 
 
 def set_manual_ip(release, service, address):
+    proxy = {"Kind": "connect-proxy", "Service": f"{service}-proxy", "Port": 1}
+    proxy["Proxy"] = {"DestinationServiceName": service}
+    node = {"Node": "outside", "Address": "10.244.9.9", "Service": proxy}
+    release.request("catalog/register", json.dumps(node))
     manual = {"Service": service, "ManualVIPs": [address]}
     assert release.request("internal/service-virtual-ip", json.dumps(manual))["Found"]
 
@@ -162,10 +166,6 @@ def test_the_hand_back_returns_to_consul(consul_release):
     release = consul_release
     # The injector does not know these addresses, so only the script can restore them.
     for service, address in {"db": "10.244.9.10", "cache": "10.244.9.20"}.items():
-        proxy = {"Kind": "connect-proxy", "Service": f"{service}-proxy", "Port": 1}
-        proxy["Proxy"] = {"DestinationServiceName": service}
-        node = {"Node": "outside", "Address": "10.244.9.9", "Service": proxy}
-        release.request("catalog/register", json.dumps(node))
         set_manual_ip(release, service, address)
     with replacing_servers(release, "Go back", "consul"):
         # The first new pod is still paused, and then all servers are converted.
@@ -185,11 +185,16 @@ def test_the_hand_back_repairs_a_plain_rollback(consul_release):
     switch(release)
     set_manual_ip(release, "db", "10.244.9.11")
     limits = {"outage_s": 180} if release.servers == 1 else {}
-    with replacing_servers(release, "Repair", "consul", may_exit=[pod], **limits):
+    may_exit = [pod]
+    with replacing_servers(release, "Repair", "consul", may_exit=may_exit, **limits):
         release.run(f"helm rollback consul -n consul {revision}")
         until(lambda: "invalid database" in release.kubectl(f"logs {pod} || true"))
         repair = steps("Repair a rollback")
         assert "Killed" in release.run(KILLED_AFTER_CONVERSION + repair, fails=True)
+        # The rollback's client pod can log in at the stopping server. The chart's init
+        # container then exits after seven minutes, unless the repair replaces it first.
+        clients = release.get("pods -l component=client")["items"]
+        may_exit += [client["metadata"]["name"] for client in clients]
         assert "The hand-back is complete" in release.run(repair)
     assert_is_as_helm_made_it(release)
     assert_has_manual_ip(release, "db", "10.244.9.11")
