@@ -16,7 +16,8 @@ def test_the_readme_runs_from_the_package(dc):
 
 def test_the_first_cluster_runs_from_the_package(dc):
     guide = commands(blocks("docs/getting-started/first-cluster.md"))
-    output = dc.admin.run(f"cd $(mktemp -d)\n{guide}")
+    show_logs = "trap '[ $? = 0 ] || tail -n 8 server-*.log' EXIT"
+    output = dc.admin.run(f"cd $(mktemp -d)\n{show_logs}\n{guide}")
     assert "web-1: Linux\n" in output
     assert output.count("\nbonjour\n") == 2
 

@@ -94,6 +94,10 @@ class ConsulCluster(ServingCluster):
             eventually 'health | jq -e ".Healthy and .FailureTolerance == 1"'
         """)  # fmt: skip
 
+    def leader(self):
+        peers = self.on("s1", "pyconsul operator raft list-peers").splitlines()
+        return next(peer.split()[0] for peer in peers if " leader " in peer)
+
     def migrated(self):
         """Return the hosts on which pyconsul's agent runs."""
         version = "/proc/$(systemctl show -P MainPID consul)/exe"
@@ -121,7 +125,14 @@ def test_replace_the_program_on_the_servers(dc):
     title = "Replace the program"
     with dc.procedure("operate/migrate-from-consul.md", title) as (check, agent, wait):
         for name in dc.servers:
-            dc.on(name, f"{check}systemctl stop consul")
+            try:
+                dc.on(name, check)
+            except AssertionError as error:
+                # Consul can reset a snapshot's connection between two of its servers.
+                if "reset by peer" not in str(error) or dc.leader() in dc.migrated():
+                    raise
+                dc.on(name, check)
+            dc.on(name, "systemctl stop consul")
             start(dc.hosts[name], agent)
             dc.on(name, wait)
     assert dc.migrated() == {*dc.servers, *CLIENTS}
