@@ -284,6 +284,13 @@ class MixedCluster(contextlib.ExitStack):
                 lambda members, count=count: len(members) == count,
                 TIMEOUT_S,
             )
+        # A server's metadata reaches autopilot only after its first anti-entropy sync.
+        for server in (self.leader, self.remote):
+            server.eventually(
+                "/v1/operator/autopilot/state",
+                lambda state: all(one["Meta"] for one in state["Servers"].values()),
+                TIMEOUT_S,
+            )
 
     def _until(self, agent, method, path):
         polling.until(
