@@ -185,16 +185,11 @@ def test_the_hand_back_repairs_a_plain_rollback(consul_release):
     switch(release)
     set_manual_ip(release, "db", "10.244.9.11")
     limits = {"outage_s": 180} if release.servers == 1 else {}
-    may_exit = [pod]
-    with replacing_servers(release, "Repair", "consul", may_exit=may_exit, **limits):
+    with replacing_servers(release, "Repair", "consul", may_exit=[pod], **limits):
         release.run(f"helm rollback consul -n consul {revision}")
         until(lambda: "invalid database" in release.kubectl(f"logs {pod} || true"))
         repair = steps("Repair a rollback")
         assert "Killed" in release.run(KILLED_AFTER_CONVERSION + repair, fails=True)
-        # The rollback's client pod can log in at the stopping server. The chart's init
-        # container then exits after seven minutes, unless the repair replaces it first.
-        clients = release.get("pods -l component=client")["items"]
-        may_exit += [client["metadata"]["name"] for client in clients]
         assert "The hand-back is complete" in release.run(repair)
     assert_is_as_helm_made_it(release)
     assert_has_manual_ip(release, "db", "10.244.9.11")
