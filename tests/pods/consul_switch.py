@@ -87,10 +87,6 @@ def server_ids(release):
 
 
 def set_manual_ip(release, service, address):
-    proxy = {"Kind": "connect-proxy", "Service": f"{service}-proxy", "Port": 1}
-    proxy["Proxy"] = {"DestinationServiceName": service}
-    node = {"Node": "outside", "Address": "10.244.9.9", "Service": proxy}
-    release.request("catalog/register", json.dumps(node))
     manual = {"Service": service, "ManualVIPs": [address]}
     assert release.request("internal/service-virtual-ip", json.dumps(manual))["Found"]
 
@@ -166,6 +162,10 @@ def test_the_hand_back_returns_to_consul(consul_release):
     release = consul_release
     # The injector does not know these addresses, so only the script can restore them.
     for service, address in {"db": "10.244.9.10", "cache": "10.244.9.20"}.items():
+        proxy = {"Kind": "connect-proxy", "Service": f"{service}-proxy", "Port": 1}
+        proxy["Proxy"] = {"DestinationServiceName": service}
+        node = {"Node": "outside", "Address": "10.244.9.9", "Service": proxy}
+        release.request("catalog/register", json.dumps(node))
         set_manual_ip(release, service, address)
     with replacing_servers(release, "Go back", "consul"):
         # The first new pod is still paused, and then all servers are converted.
