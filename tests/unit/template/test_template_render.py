@@ -259,6 +259,20 @@ def test_a_date_without_a_year_is_in_1900(views):
     assert rendered(views, text) == "1900-03-05 10:00:00"
 
 
+@pytest.mark.parametrize(
+    ("value", "form", "expected"),
+    [
+        ("20-03-15", "%Oy-%Om-%Od", "2020-03-15 00:00:00"),
+        ("10:05:07", "%OH:%OM:%OS", "1900-01-01 10:05:07"),
+        ("5 %", "%d %", "1900-01-05 00:00:00"),
+        ("5%", "%d%%", "1900-01-05 00:00:00"),
+        ("%Od 5", "%%Od %d", "1900-01-05 00:00:00"),
+    ],
+)
+def test_a_date_format_of_python_3_12_still_works(views, value, form, expected):
+    assert rendered(views, f"{{{{ '{value}' | to_datetime('{form}') }}}}") == expected
+
+
 def test_an_invalid_date_is_shown_as_the_user_wrote_it(views):
     with pytest.raises(TemplateError, match="'x' does not match format '%b %d'"):
         rendered(views, "{{ 'x' | to_datetime('%b %d') }}")

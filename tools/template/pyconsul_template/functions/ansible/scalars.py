@@ -167,7 +167,9 @@ def strftime(value: str, second: Any = None, utc: bool = False) -> str:
 
 def to_datetime(value: Any, format: str = "%Y-%m-%d %H:%M:%S") -> datetime:
     """Parse a date and time."""
-    directives = set(re.findall("%[EO]?(.)", format))
+    # Python 3.12 ignored the modifier O, and took a final % literally.
+    format = re.sub("%O?(.|$)", lambda found: "%" + (found[1] or "%"), format)
+    directives = set(re.findall("%E?(.)", format))
     if directives & set("de") and not directives & set("YyGCcxFD"):
         # Python 3.15 rejects a day without a year, which used to mean 1900.
         try:
