@@ -62,5 +62,29 @@ def test_the_thread_of_a_template_plugin_keeps_its_large_stack():
     assert output == [*BOUNDED, *UNBOUNDED, "262144"]
 
 
+@pytest.mark.parametrize("limit", ["262144", "unlimited"])
+def test_only_a_template_plugin_has_the_whole_main_stack(limit, tmp_path):
+    (tmp_path / "deep.py").write_text(
+        "import msgspec\n"
+        "def decode():\n"
+        "    msgspec.msgpack.decode(b'\\x91' * 200_000 + b'\\xc0')\n"
+        "    raise LookupError\n"
+    )
+    (package := tmp_path / "deep-1.dist-info").mkdir()
+    (package / "METADATA").write_text("Name: deep\nVersion: 1\n")
+    entry = "[pyconsul_template.plugins]\ndeep = deep:decode\n"
+    (package / "entry_points.txt").write_text(entry)
+    start = f"""
+import sys, pyconsul_template.cli
+from pyconsul_template.ctmpl.library.plugins import plugin
+sys.path.append({str(tmp_path)!r})
+try:
+    plugin("deep")
+except LookupError:
+    print("decoded")
+"""
+    assert run(limit, start)[:3] == ["decoded", *BOUNDED]
+
+
 def test_the_client_library_leaves_the_stack_to_its_application():
     assert run("unlimited", "import pyconsul_client")[:2] == UNBOUNDED

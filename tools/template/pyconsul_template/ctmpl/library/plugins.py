@@ -7,6 +7,7 @@ from functools import cache
 from typing import Any
 
 from pyconsul_support.limits import Limit
+from pyconsul_support.platform.host import whole_stack
 from pyconsul_template.ctmpl.values import printed
 from pyconsul_template.data.modifications import copied
 from pyconsul_template.errors import GoExecError
@@ -27,8 +28,9 @@ def plugin(name: str, *args: Any) -> Any:
     runs without a shell, and whitespace around its output is stripped.
     """
     before_side_effect()
-    if (own := _entry_point(name)) is not None:
-        return own(*copied(args))
+    with whole_stack():
+        if (own := _entry_point(name)) is not None:
+            return own(*copied(args))
     texts = [text for arg in args if (text := printed(arg).strip())]
     from pyconsul_client.process import Tail, run_blocking
 
