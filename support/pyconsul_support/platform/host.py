@@ -6,8 +6,6 @@ import contextlib
 import os
 import sys
 import time
-from _thread import get_ident, stack_size
-from collections.abc import Callable, Generator
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -19,7 +17,6 @@ _OPEN_MAX = 10240
 """The soft limit that macOS accepts if it rejects more. Source: its setrlimit(2)."""
 _STACK_BYTES = 8 << 20
 """The default stack limit of Linux."""
-_bound_by_thread: dict[int, Callable[[int], None]] = {}
 _MACHINE_IDS = (
     "/sys/class/dmi/id/product_uuid",
     "/etc/machine-id",
@@ -67,21 +64,24 @@ def bound_recursion() -> None:
             _protect_stack()
 
 
-@contextlib.contextmanager
-def whole_stack() -> Generator[None]:
-    """Suspend ``bound_recursion`` for foreign code, which can need a larger stack."""
-    bound = _bound_by_thread.get(get_ident(), lambda _: None)
-    bound(sys.maxsize)
-    try:
-        yield
-    finally:
-        bound(_STACK_BYTES)
+def unbound_recursion() -> None:
+    """Give this thread its whole stack again, which foreign code can need."""
+    if _has_large_stack():
+        with contextlib.suppress(ImportError, AttributeError, OSError):
+            import ctypes
+
+            python = ctypes.PyDLL(None)
+            python.PyThreadState_Get.restype = ctypes.c_void_p
+            state = ctypes.c_void_p(python.PyThreadState_Get())
+            python.PyUnstable_ThreadState_ResetStackProtection(state)
 
 
 def bound_thread_stacks() -> None:
     """Give new threads the default stack, which can be too small for foreign code."""
     if _has_large_stack():
-        stack_size(_STACK_BYTES)
+        import threading
+
+        threading.stack_size(_STACK_BYTES)
 
 
 def _has_large_stack() -> bool:
@@ -106,15 +106,12 @@ def _protect_stack() -> None:
     start, size = c_size_t(), c_size_t()
     libc.pthread_attr_getstack(attributes, byref(start), byref(size))
     libc.pthread_attr_destroy(attributes)
-
-    def bound(most: int) -> None:
-        state, used = c_void_p(python.PyThreadState_Get()), min(most, size.value)
-        low = c_void_p(start.value + size.value - used)  # The stack grows down.
-        python.PyUnstable_ThreadState_SetStackProtection(state, low, c_size_t(used))
-
     if size.value > _STACK_BYTES:
-        bound(_STACK_BYTES)
-        _bound_by_thread[get_ident()] = bound
+        python.PyUnstable_ThreadState_SetStackProtection(
+            c_void_p(python.PyThreadState_Get()),
+            c_void_p(start.value + size.value - _STACK_BYTES),  # The stack grows down.
+            c_size_t(_STACK_BYTES),
+        )
 
 
 def open_files(process: Process) -> int:

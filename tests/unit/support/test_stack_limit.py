@@ -63,27 +63,19 @@ def test_the_thread_of_a_template_plugin_keeps_its_large_stack():
 
 
 @pytest.mark.parametrize("limit", ["262144", "unlimited"])
-def test_only_a_template_plugin_has_the_whole_main_stack(limit, tmp_path):
-    (tmp_path / "deep.py").write_text(
-        "import msgspec\n"
-        "def decode():\n"
-        "    msgspec.msgpack.decode(b'\\x91' * 200_000 + b'\\xc0')\n"
-        "    raise LookupError\n"
-    )
-    (package := tmp_path / "deep-1.dist-info").mkdir()
-    (package / "METADATA").write_text("Name: deep\nVersion: 1\n")
-    entry = "[pyconsul_template.plugins]\ndeep = deep:decode\n"
+@pytest.mark.parametrize(("name", "depth"), [("own", UNBOUNDED), ("true", BOUNDED)])
+def test_only_a_python_plugin_restores_the_main_stack(name, depth, limit, tmp_path):
+    (package := tmp_path / "own-1.dist-info").mkdir()
+    (package / "METADATA").write_text("Name: own\nVersion: 1\n")
+    entry = "[pyconsul_template.plugins]\nown = builtins:str\n"
     (package / "entry_points.txt").write_text(entry)
     start = f"""
 import sys, pyconsul_template.cli
 from pyconsul_template.ctmpl.library.plugins import plugin
 sys.path.append({str(tmp_path)!r})
-try:
-    plugin("deep")
-except LookupError:
-    print("decoded")
+plugin({name!r})
 """
-    assert run(limit, start)[:3] == ["decoded", *BOUNDED]
+    assert run(limit, start)[:2] == depth
 
 
 def test_the_client_library_leaves_the_stack_to_its_application():

@@ -7,7 +7,7 @@ from functools import cache
 from typing import Any
 
 from pyconsul_support.limits import Limit
-from pyconsul_support.platform.host import whole_stack
+from pyconsul_support.platform.host import unbound_recursion
 from pyconsul_template.ctmpl.values import printed
 from pyconsul_template.data.modifications import copied
 from pyconsul_template.errors import GoExecError
@@ -28,9 +28,8 @@ def plugin(name: str, *args: Any) -> Any:
     runs without a shell, and whitespace around its output is stripped.
     """
     before_side_effect()
-    with whole_stack():
-        if (own := _entry_point(name)) is not None:
-            return own(*copied(args))
+    if (own := _entry_point(name)) is not None:
+        return own(*copied(args))
     texts = [text for arg in args if (text := printed(arg).strip())]
     from pyconsul_client.process import Tail, run_blocking
 
@@ -54,5 +53,6 @@ def _entry_point(name: str) -> Callable[..., Any] | None:
     from importlib.metadata import entry_points
 
     for entry in entry_points(group=PLUGIN_GROUP, name=name):
+        unbound_recursion()  # A plugin's result can run its code at any later time.
         return entry.load()
     return None

@@ -167,7 +167,7 @@ def strftime(value: str, second: Any = None, utc: bool = False) -> str:
 
 def to_datetime(value: Any, format: str = "%Y-%m-%d %H:%M:%S") -> datetime:
     """Parse a date and time."""
-    # Python 3.12 ignored the modifier O, and took a final % literally.
+    # Python 3.12 accepted the modifier O, and took a final % literally.
     format = re.sub("%O?(.|$)", lambda found: "%" + (found[1] or "%"), format)
     directives = set(re.findall("%E?(.)", format))
     if directives & set("de") and not directives & set("YyGCcxFD"):
