@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from asyncio import Future, shield
+from asyncio import Future
 from collections.abc import Callable, Iterable
 from typing import Final
 
@@ -12,6 +12,7 @@ from pyconsul.acl.builtin_policies import MANAGEMENT_ID
 from pyconsul.acl.rules import ParsedPolicy, Rule, as_legacy, parse_policy, parse_steps
 from pyconsul.acl.templates import template_rules, templated_policies_of
 from pyconsul.acl.weak_cache import WeakCache
+from pyconsul.lib.futures import then_shielded
 from pyconsul.lib.timeslice import SlicedWork, for_each, run_sliced, run_to_end
 from pyconsul.types.acl import (
     ACLPolicy,
@@ -170,11 +171,7 @@ class TokenRules:
             if isinstance(result, Authorizer):
                 return None
             building = known.building[key] = result
-            # All requests might have been cancelled when an error occurs.
-            building.add_done_callback(
-                lambda done: done.cancelled() or done.exception()
-            )
-        return shield(building)
+        return then_shielded(building, lambda authz: authz)
 
     def _is_large(self) -> bool:
         chars = len(self._legacy_rules or "") + _TEMPLATED_CHARS * len(self._templated)

@@ -7,7 +7,6 @@ from asyncio import (
     CancelledError,
     Future,
     get_running_loop,
-    shield,
     to_thread,
     wait,
 )
@@ -280,7 +279,7 @@ async def open_in_thread[T](open_: Callable[[], T], close: Callable[[T], object]
     """Open a resource in a thread. A cancellation waits for it, and closes it."""
     opening = get_running_loop().run_in_executor(None, copy_context().run, open_)
     try:
-        return await shield(opening)
+        return await then_shielded(opening, lambda opened: opened)
     except CancelledError:
         await wait([opening])
         if opening.exception() is None:

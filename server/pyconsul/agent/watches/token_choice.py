@@ -6,7 +6,7 @@ that token remains in use where the default token would hide data from the handl
 
 from __future__ import annotations
 
-from asyncio import Future, shield, sleep
+from asyncio import Future, sleep
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -17,6 +17,7 @@ from pyconsul.acl.rules import Level
 from pyconsul.agent.local.identities import Identity
 from pyconsul.agent.local.tokens import AgentTokens
 from pyconsul.calls.acl_cache import RETRY_AFTER_S, UnresolvedAuthorizer
+from pyconsul.lib.futures import then_shielded
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.records import NodeService
 from pyconsul_toolkit.watches.plans import WatchPlan
@@ -76,7 +77,9 @@ class TokenChoice(msgspec.Struct, frozen=True):
     async def _look_up(self, token: str, datacenter: str) -> Authorizer | None:
         try:
             found = self.resolve(token, datacenter)
-            return found if isinstance(found, Authorizer) else await shield(found)
+            if isinstance(found, Authorizer):
+                return found
+            return await then_shielded(found, lambda authz: authz)
         except ConsulError:
             return None
 

@@ -109,7 +109,7 @@ class HistoryContext(Context, Protocol):
 async def _propose(server: Context, op: str, **fields: Any) -> int:
     command = HistoryCommand(op=op, stamp=new_stamp(server), **fields)
     proposal = server.log.propose(commands.encode_kv_history(command))
-    result = await asyncio.shield(proposal)
+    result = await then_shielded(proposal, lambda applied: applied)
     if not isinstance(result, int):
         raise ConsulError(f"cannot {op} the KV history: {result}")
     return result

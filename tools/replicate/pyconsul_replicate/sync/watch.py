@@ -91,7 +91,7 @@ class SyncWatch:
         """Run one sync. If it is writing, the first cancellation waits for its end."""
         async with background(self._job.sync(snapshot)) as (run,):
             try:
-                await asyncio.shield(run)
+                await asyncio.wait((run,))
             except asyncio.CancelledError:
                 if self._job.is_writing:
                     self._is_interrupted = True
@@ -100,6 +100,7 @@ class SyncWatch:
                     if error := run.exception():
                         self._logger.error(str(error))
                 raise
+            run.result()
 
     def _log(self, error: ClientError, log: Callable[[str], object]) -> None:
         if str(error) != self._last_error:
