@@ -383,7 +383,7 @@ class Lock:
 
     async def _acquire(self, wait_s: float | None) -> bool:
         self._held = False
-        if isinstance(wait_s, str):
+        if isinstance(wait_s, str):  # pyright: ignore[reportUnnecessaryIsInstance]
             raise TypeError(f"timeout must be a number of seconds, not {wait_s!r}")
         if wait_s is not None and wait_s <= 0:
             await self._attempts(once=True)

@@ -41,7 +41,7 @@ def without_loop[T](work: Coroutine[Any, Any, T]) -> T:
     except StopIteration as stop:
         return stop.value
     work.close()
-    raise RuntimeError(f"{work.__qualname__} needs an event loop")
+    raise RuntimeError(f"{getattr(work, '__qualname__', work)} needs an event loop")
 
 
 class ConnectionPool:

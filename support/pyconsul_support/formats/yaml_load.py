@@ -147,7 +147,7 @@ class _Reader:
     def _node(self, event: Any, depth: int) -> Any:
         if isinstance(event, AliasEvent):
             if event.anchor not in self._anchors:
-                anchor = quotable(event.anchor, self._keys)
+                anchor = quotable(event.anchor or "", self._keys)
                 what = f"unknown anchor '{anchor}' referenced"
                 raise _error(event.start_mark, what)
             value, nodes, levels = self._anchors[event.anchor]
