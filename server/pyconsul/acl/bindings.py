@@ -42,10 +42,7 @@ _VALID_NAMES = {
     POLICY: POLICY_NAME,
 }
 _VARIABLE = re.compile(r"\$\$\{|\$\{\s*(?:([\w.-]+)\s*\})?")
-
-
-def _identity(value: Any) -> Any:
-    return value
+_TEXT = Field(lambda text: text, Kind.STRING)
 
 
 def _field(name: str, kind: Kind, **more: Any) -> Field:
@@ -53,8 +50,8 @@ def _field(name: str, kind: Kind, **more: Any) -> Field:
 
 
 CLAIM_SCHEMA: Schema = {
-    "value": _field("value", Kind.MAP, inner=Field(_identity, Kind.STRING)),
-    "list": _field("list", Kind.MAP, inner=Field(_identity, Kind.STRINGS)),
+    "value": _field("value", Kind.MAP, inner=_TEXT),
+    "list": _field("list", Kind.MAP, inner=Field(lambda texts: texts, Kind.STRINGS)),
 }
 """The fields that a binding rule selector can use with ``jwt`` and ``oidc``.
 
@@ -76,7 +73,7 @@ IAM_SCHEMA: Schema = {
         for name in ("entity_name", "entity_id", "account_id")
     },
     "entity_path": Field(methodcaller("get", "entity_path", ""), Kind.STRING),
-    "entity_tags": _field("entity_tags", Kind.MAP, inner=Field(_identity, Kind.STRING)),
+    "entity_tags": _field("entity_tags", Kind.MAP, inner=_TEXT),
 }
 """The fields that a binding rule selector can use with an ``aws-iam`` auth method."""
 _SCHEMAS = {

@@ -9,6 +9,7 @@ import msgspec
 
 from pyconsul.acl import method_config
 from pyconsul.acl.bindings import IdentityAttributes
+from pyconsul.acl.rules import as_list
 from pyconsul.types.durations import SECOND, DurationError, parse_duration
 from pyconsul.types.errors import ConsulError
 
@@ -229,7 +230,7 @@ def _check_claims(claims: Mapping[str, Any], config: JwtConfig, now: float) -> N
     """Raise ``ConsulError`` unless the issuer, audience and time claims are valid."""
     if config.issuer and claims.get("iss") != config.issuer:
         raise _invalid("invalid issuer (iss)")
-    audiences = set(map(str, _as_list(claims.get("aud") or [])))
+    audiences = set(map(str, as_list(claims.get("aud") or [])))
     if config.audiences and not audiences & set(config.audiences):
         raise _invalid("aud claim does not match any bound audience")
     # OIDC tokens always have an audience, so Consul does not require a bound one.
@@ -298,10 +299,6 @@ def _claim(claims: Mapping[str, Any], key: str) -> Any:
     return claim
 
 
-def _as_list(value: Any) -> list[Any]:
-    return cast("list[Any]", value) if isinstance(value, list) else [value]
-
-
 def _claim_to_string(value: Any, key: str) -> str:
     if isinstance(value, str):
         return value
@@ -321,10 +318,10 @@ def _claim_to_string(value: Any, key: str) -> str:
 def _claim_to_strings(value: Any, key: str) -> list[str]:
     if isinstance(value, dict):
         raise ConsulError(f'"{key}" list claim could not be converted to string list')
-    for element in _as_list(value):
+    for element in as_list(value):
         if element is None or isinstance(element, list | dict):
             shown = msgspec.json.encode(element).decode()
             raise ConsulError(
                 f'value {shown} in "{key}" list claim could not be parsed as string'
             )
-    return [_claim_to_string(part, key) for part in _as_list(value)]
+    return [_claim_to_string(part, key) for part in as_list(value)]

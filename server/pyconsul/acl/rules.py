@@ -267,21 +267,22 @@ def blocks(kind: str, given: Any) -> Iterator[tuple[str, Mapping[str, Any]]]:
     ``kind`` is the block type, such as ``key``, and ``given`` is the parsed HCL for
     that type. The same name can occur more than once.
     """
-    for block in _as_list(given):
+    for block in as_list(given):
         if not isinstance(block, dict):
             raise ConsulError(
                 f'Failed to parse ACL rules: {kind}: expected {kind} "NAME" '
                 '{ policy = "LEVEL" }'
             )
         for name, body in cast("dict[str, Any]", block).items():
-            for fields in _as_list(body):
+            for fields in as_list(body):
                 # `key { policy = "read" }` lacks a name. Consul reads it as a rule for
                 # the key `policy`, and stored policies contain such rules.
                 is_block = isinstance(fields, dict)
                 yield name, cast("Any", fields) if is_block else {name: fields}
 
 
-def _as_list(value: Any) -> list[Any]:
+def as_list(value: Any) -> list[Any]:
+    """Return a list unchanged, and any other value in a list."""
     return cast("list[Any]", value) if isinstance(value, list) else [value]
 
 

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from ipaddress import IPv4Address, IPv6Address, ip_address
+from ipaddress import IPv4Address, IPv6Address
 
 import msgspec
 from msgspec.structs import replace
+
+from pyconsul.lib.ip_addresses import parse_ip
 
 _KEYWORDS = frozenset(("service", "connect", "ingress", "node", "query", "addr"))
 _PEERED_KINDS = frozenset(("service", "connect", "node", "virtual"))
@@ -153,9 +155,4 @@ def parse_reverse(name: str) -> IPv4Address | IPv6Address | None:
     return None
 
 
-def parse_address(text: str) -> IPv4Address | IPv6Address | None:
-    """Parse ``text`` as an IP address; return ``None`` if it is not one."""
-    try:
-        return ip_address(text)
-    except ValueError:
-        return None
+parse_address = parse_ip

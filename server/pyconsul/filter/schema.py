@@ -23,10 +23,6 @@ from pyconsul.types.records import (
 from pyconsul_support.filter.fields import Field, Kind, Schema
 
 
-def _identity(value: Any) -> Any:
-    return value
-
-
 def _attribute(name: str) -> Callable[[Any], Any]:
     """Return a function that reads the attribute ``name`` of an object.
 
@@ -52,7 +48,7 @@ def _key(name: str, kind: Kind = Kind.STRING) -> Field:
     return Field(_item(name), kind)
 
 
-_TEXT = Field(_identity, Kind.STRING)
+_TEXT = Field(lambda value: value, Kind.STRING)
 _SCALARS = {"str": Kind.STRING, "int": Kind.INT, "bool": Kind.BOOL}
 _NEVER_NONE = (Node, NodeService, HealthCheck, CheckServiceNode, NodeInfo, Intention)
 
@@ -85,7 +81,7 @@ def _selector(get: Callable[[Any], Any], of: ValueType) -> Field:
     if of.item is None:
         return Field(get, _SCALARS[of.kind])
     if of.kind == "map":
-        return Field(get, Kind.MAP, inner=_selector(_identity, of.item))
+        return Field(get, Kind.MAP, inner=_selector(lambda value: value, of.item))
     if of.item.struct is not None:
         return Field(get, Kind.OBJECTS, _selectors(of.item.struct))
     return Field(get, Kind.STRINGS)

@@ -135,10 +135,6 @@ class InputBudget:
         return closed
 
 
-def _ignore(refusal: Refusal) -> None:
-    pass
-
-
 def _refusal_order(account: Account) -> tuple[bool, int]:
     return account.is_authenticated, -account.size
 
@@ -168,7 +164,7 @@ class Account:
         self.is_authenticated = False
         self.is_closed = False
         self._budget = budget
-        self._on_refused = on_refused
+        self._on_refused: Callable[[Refusal], object] = on_refused
         self._sizes: dict[Hashable, int] = {}
         self._unfinished: dict[Hashable, float | None] = {}  # Start times, if known.
 
@@ -222,7 +218,7 @@ class Account:
         """Release all requests, because the connection has closed."""
         with self._budget._lock:
             self._budget._close(self)
-        self._on_refused = _ignore  # The connection is freed without a GC run.
+        self._on_refused = lambda _: None  # The connection is freed without a GC run.
 
     @property
     def _time_limit(self) -> Limit:

@@ -565,10 +565,6 @@ def _free_form(value: Any) -> Plain:
     return value
 
 
-def _identity(value: Any) -> Any:
-    return value
-
-
 _BASIC: dict[Any, _Convert] = {
     str: _text,
     int: _integer,
@@ -576,7 +572,7 @@ _BASIC: dict[Any, _Convert] = {
     bool: _boolean,
     bytes: _bytes,
     Time: _time,
-    Any: _identity,
+    Any: lambda value: value,
 }
 
 

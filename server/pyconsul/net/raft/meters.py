@@ -5,18 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable
 
 
-def _discard(milliseconds: float) -> None:
-    pass
-
-
 class RaftMeters:
     """Collects a Raft driver's timings. The callbacks receive milliseconds."""
 
     def __init__(self) -> None:
-        self.on_contact: Callable[[float], None] = _discard
+        self.on_contact: Callable[[float], None] = lambda _: None
         """Called with the time that a follower took to respond to a heartbeat."""
-        self.on_log_written: Callable[[float], None] = _discard
-        self.on_snapshot_installed: Callable[[float], None] = _discard
+        self.on_log_written: Callable[[float], None] = lambda _: None
+        self.on_snapshot_installed: Callable[[float], None] = lambda _: None
         self.on_applied: Callable[[int, float], None] = lambda count, mean: None
         """Called with a number of applied entries and the mean time per entry."""
         self.proposed = 0
