@@ -25,7 +25,7 @@ from pyconsul_client.errors import (
 from pyconsul_client.lock_keys import Mutex
 from pyconsul_client.locks import LockRules, now
 from pyconsul_client.options import Options
-from pyconsul_support.runtime.daemon import Daemon
+from pyconsul_support.runtime.daemon import Daemon, clear_cancellation
 from pyconsul_support.runtime.logger import ToolLogger
 from pyconsul_support.runtime.notify import Notifier
 from pyconsul_support.runtime.prometheus import Metric
@@ -129,6 +129,7 @@ class _Agent:
         finally:
             notifier.stopping()
             server.stop()
+            await clear_cancellation()
             with contextlib.suppress(ClientError, TimeoutError):
                 await asyncio.wait_for(self._registration.remove(), CLEANUP_S)
         return 0

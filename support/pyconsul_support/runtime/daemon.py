@@ -58,6 +58,12 @@ async def cancel(*tasks: asyncio.Task[Any] | None) -> None:
     await asyncio.gather(*started, return_exceptions=True)
 
 
+async def clear_cancellation() -> None:
+    """Catch the cancellation that a failed ``TaskGroup`` repeats, so cleanup runs."""
+    with contextlib.suppress(asyncio.CancelledError):
+        await asyncio.sleep(0)
+
+
 class Daemon(Lifecycle):
     """A lifecycle that also handles signals. Create it in the running event loop."""
 
