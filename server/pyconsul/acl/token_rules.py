@@ -12,7 +12,7 @@ from pyconsul.acl.builtin_policies import MANAGEMENT_ID
 from pyconsul.acl.rules import ParsedPolicy, Rule, as_legacy, parse_policy, parse_steps
 from pyconsul.acl.templates import template_rules, templated_policies_of
 from pyconsul.acl.weak_cache import WeakCache
-from pyconsul.lib.futures import then_shielded
+from pyconsul.lib.futures import shield
 from pyconsul.lib.timeslice import SlicedWork, for_each, run_sliced, run_to_end
 from pyconsul.types.acl import (
     ACLPolicy,
@@ -171,7 +171,11 @@ class TokenRules:
             if isinstance(result, Authorizer):
                 return None
             building = known.building[key] = result
-        return then_shielded(building, lambda authz: authz)
+            # All requests might have been cancelled when an error occurs.
+            building.add_done_callback(
+                lambda done: done.cancelled() or done.exception()
+            )
+        return shield(building)
 
     def _is_large(self) -> bool:
         chars = len(self._legacy_rules or "") + _TEMPLATED_CHARS * len(self._templated)

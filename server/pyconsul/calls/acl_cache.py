@@ -30,7 +30,7 @@ from pyconsul.acl.token_rules import SharedAuthorizers, TokenRules, excess_token
 from pyconsul.calls.cache import Signal
 from pyconsul.calls.token_cell import TokenCell, expiration_s
 from pyconsul.calls.watch import await_call
-from pyconsul.lib.futures import then_shielded
+from pyconsul.lib.futures import shield
 from pyconsul.lib.lengths import check_token_length
 from pyconsul.lib.tasks import Timer
 from pyconsul.types.acl import (
@@ -252,7 +252,7 @@ class CachingAclResolver:
                 self._start_lookup(token)  # An expired token's secret can be reused.
                 return self._authorizer(lookup)
         check_token_length(token)
-        return then_shielded(self._start_lookup(token), lambda authz: authz)
+        return shield(self._start_lookup(token))
 
     @property
     def has_tokens(self) -> bool:

@@ -12,6 +12,7 @@ from asyncio import (
 )
 from collections.abc import Callable, Iterable
 from contextvars import copy_context
+from functools import partial
 from typing import Any, cast, overload
 
 from pyconsul.types.errors import CommandError
@@ -130,6 +131,16 @@ def link_futures[T](source: Future[T], target: Future[T]) -> None:
 
     source.add_done_callback(lambda done: copy_outcome((target,), done))
     target.add_done_callback(cancel)
+
+
+def shield[T](source: Future[T]) -> Future[T]:
+    """Replace ``asyncio.shield``, which logs a handled error after a cancellation."""
+    if source.done():
+        return source
+    target: Future[T] = source.get_loop().create_future()
+    source.add_done_callback(copy := partial(copy_outcome, (target,)))
+    target.add_done_callback(lambda _: source.remove_done_callback(copy))
+    return target
 
 
 @overload
@@ -279,7 +290,7 @@ async def open_in_thread[T](open_: Callable[[], T], close: Callable[[T], object]
     """Open a resource in a thread. A cancellation waits for it, and closes it."""
     opening = get_running_loop().run_in_executor(None, copy_context().run, open_)
     try:
-        return await then_shielded(opening, lambda opened: opened)
+        return await shield(opening)
     except CancelledError:
         await wait([opening])
         if opening.exception() is None:

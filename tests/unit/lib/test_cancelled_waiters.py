@@ -3,6 +3,7 @@
 import asyncio
 import gc
 import threading
+import weakref
 from contextlib import suppress
 from types import SimpleNamespace
 
@@ -59,6 +60,22 @@ def test_a_client_with_an_unknown_token_disconnects(agent, others):
         reply.set_exception(AclNotFoundError())
         await turns()
         assert [type(one.exception()) for one in waiting] == [AclNotFoundError] * others
+
+    run(main)
+
+
+@pytest.mark.parametrize("agent", [follower, client_agent])
+def test_a_pending_lookup_does_not_keep_a_client_that_has_left(agent):
+    async def main():
+        reply = asyncio.Future()
+        waiter = weakref.ref(gone := agent(reply)("secret"))
+        await turns()
+        gone.cancel()
+        del gone
+        await turns()
+        assert waiter() is None
+        reply.set_exception(AclNotFoundError())
+        await turns()
 
     run(main)
 

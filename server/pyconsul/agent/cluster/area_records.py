@@ -21,7 +21,7 @@ from pyconsul.endpoints.federation.areas import (
     remembered_servers,
     stored_areas,
 )
-from pyconsul.lib.futures import then_shielded
+from pyconsul.lib.futures import shield
 from pyconsul.lib.operations import Operation
 from pyconsul.lib.tasks import Tasks, wait_for_event
 from pyconsul.state import commands
@@ -97,4 +97,4 @@ class AreaRecords:
         request = KVSRequest(datacenter=server.options.datacenter, op=op, dir_ent=entry)
         proposal = server.log.propose(commands.encode_kvs(request))
         server.pending.internal_key_write = proposal
-        await then_shielded(proposal, lambda _: None)
+        await shield(proposal)

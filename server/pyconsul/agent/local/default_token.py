@@ -25,7 +25,7 @@ from pyconsul.acl.rules import Level
 from pyconsul.agent.local.persist import Persistence, StoredCheck, StoredService
 from pyconsul.agent.local.state import LocalState
 from pyconsul.calls.acl_cache import UnresolvedAuthorizer
-from pyconsul.lib.futures import then_shielded
+from pyconsul.lib.futures import shield
 from pyconsul.lib.operations import Operation
 from pyconsul.types.errors import AclNotFoundError, ConsulError
 
@@ -160,7 +160,7 @@ class DefaultTokenFollower:
     async def _resolved(self, token: str) -> Authorizer:
         result = self._resolve(token)
         if isinstance(result, asyncio.Future):
-            result = await then_shielded(result, lambda authz: authz)
+            result = await shield(result)
         if isinstance(result, UnresolvedAuthorizer):
             raise ConsulError("no server has resolved the default token")
         return result

@@ -17,7 +17,7 @@ from pyconsul.acl.rules import Level
 from pyconsul.agent.local.identities import Identity
 from pyconsul.agent.local.tokens import AgentTokens
 from pyconsul.calls.acl_cache import RETRY_AFTER_S, UnresolvedAuthorizer
-from pyconsul.lib.futures import then_shielded
+from pyconsul.lib.futures import shield
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.records import NodeService
 from pyconsul_toolkit.watches.plans import WatchPlan
@@ -77,9 +77,7 @@ class TokenChoice(msgspec.Struct, frozen=True):
     async def _look_up(self, token: str, datacenter: str) -> Authorizer | None:
         try:
             found = self.resolve(token, datacenter)
-            if isinstance(found, Authorizer):
-                return found
-            return await then_shielded(found, lambda authz: authz)
+            return found if isinstance(found, Authorizer) else await shield(found)
         except ConsulError:
             return None
 

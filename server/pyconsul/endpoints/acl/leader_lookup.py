@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.endpoints.acl.resolver import TokenResolver
-from pyconsul.lib.futures import then_shielded
+from pyconsul.lib.futures import shield
 from pyconsul.lib.lengths import TOKEN_BYTES, is_too_long
 from pyconsul.state.store import StateStore
 from pyconsul.state.tables.declared import TOKENS
@@ -72,7 +72,9 @@ class LeaderTokenLookup:
             task = asyncio.ensure_future(self._wait(token, pending))
             self._lookups[token] = task
             task.add_done_callback(lambda _: self._lookups.pop(token))
-        return then_shielded(task, lambda authz: authz)
+            # asyncio would log the error if all callers have disconnected.
+            task.add_done_callback(lambda done: done.cancelled() or done.exception())
+        return shield(task)
 
     def _without_leader(self) -> Future[Authorizer] | None:
         if self._has_caught_up():

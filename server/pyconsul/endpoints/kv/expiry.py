@@ -16,7 +16,7 @@ from heapq import heappop, heappush
 from pyconsul.endpoints.context import Context
 from pyconsul.endpoints.kv.corrections import Corrections
 from pyconsul.endpoints.kv.writes import stamp_of
-from pyconsul.lib.futures import then_shielded
+from pyconsul.lib.futures import shield
 from pyconsul.lib.operations import Operation
 from pyconsul.lib.tasks import Tasks, wait_for_event
 from pyconsul.lib.timeslice import SlicedWork, run_sliced
@@ -204,6 +204,6 @@ class KeyExpiry:
 
     async def _apply(self, ops: Iterable[TxnKVOp]) -> None:
         command = commands.encode_txn(TxnRequest(ops=[TxnOp(kv=op) for op in ops]))
-        result = await then_shielded(self._server.log.propose(command), lambda got: got)
+        result = await shield(self._server.log.propose(command))
         if not isinstance(result, TxnResponse):
             raise ConsulError(f"unexpected transaction result: {result!r}")

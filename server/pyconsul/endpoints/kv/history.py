@@ -14,7 +14,7 @@ from pyconsul.endpoints.kv.changes import ChangeReader
 from pyconsul.endpoints.kv.rollback import roll_back
 from pyconsul.endpoints.kv.timelines import HistoryView
 from pyconsul.endpoints.kv.writes import new_stamp
-from pyconsul.lib.futures import then_shielded
+from pyconsul.lib.futures import shield, then_shielded
 from pyconsul.lib.lengths import check_key
 from pyconsul.lib.operations import Operation
 from pyconsul.lib.tasks import Tasks, wait_for_event
@@ -109,7 +109,7 @@ class HistoryContext(Context, Protocol):
 async def _propose(server: Context, op: str, **fields: Any) -> int:
     command = HistoryCommand(op=op, stamp=new_stamp(server), **fields)
     proposal = server.log.propose(commands.encode_kv_history(command))
-    result = await then_shielded(proposal, lambda applied: applied)
+    result = await shield(proposal)
     if not isinstance(result, int):
         raise ConsulError(f"cannot {op} the KV history: {result}")
     return result

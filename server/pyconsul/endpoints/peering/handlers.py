@@ -21,7 +21,7 @@ from pyconsul.endpoints.peering.exchange import INVALID_SECRET, exchange_secret
 from pyconsul.endpoints.peering.importer import check_trust_domain
 from pyconsul.endpoints.peering.manager import PeeringManager, is_secret
 from pyconsul.endpoints.peering.peer import dial_addresses
-from pyconsul.lib.futures import then_shielded
+from pyconsul.lib.futures import shield, then
 from pyconsul.peering import tokens
 from pyconsul.state.memdb.watch import Read
 from pyconsul.state.tables.catalog import metadata_problem
@@ -88,7 +88,7 @@ def _check_creation(
 
 def _start(server: PeeringContext, work: Coroutine[Any, Any, Any]) -> Future[Reply]:
     """Run a write of several steps, which completes even if the caller disconnects."""
-    return then_shielded(server.peering.requests.start(work), Reply)
+    return then(shield(server.peering.requests.start(work)), Reply)
 
 
 async def _propose(server: Context, command: Struct) -> None:

@@ -27,7 +27,7 @@ from pyconsul.http.routing import (
     token_of,
 )
 from pyconsul.http.streaming import streamed
-from pyconsul.lib.futures import then_shielded
+from pyconsul.lib.futures import shield
 from pyconsul.lib.tempfiles import dispose
 from pyconsul.types.messages import Reply
 from pyconsul.types.snapshots import (
@@ -143,7 +143,8 @@ class _Handlers:
         task = asyncio.get_running_loop().create_task(self._apply(wanted, upload))
         self._tasks.add(task)
         task.add_done_callback(self._ended)
-        return await then_shielded(task, lambda _: Response(200))
+        await shield(task)
+        return Response(200)
 
     async def _apply(self, wanted: SnapshotRequest, upload: BinaryIO) -> None:
         try:

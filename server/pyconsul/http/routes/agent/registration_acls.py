@@ -26,7 +26,7 @@ from pyconsul.http.routes.agent.api import (
     require_write,
 )
 from pyconsul.http.routing import HandlerResult, Request, token_of
-from pyconsul.lib.futures import then, then_shielded
+from pyconsul.lib.futures import shield, then
 from pyconsul.types.errors import AclNotFoundError, ConsulError, PermissionDeniedError
 from pyconsul.types.records import HealthCheck, NodeService
 from pyconsul_support.redaction import SecretStr, hide_secrets
@@ -207,8 +207,7 @@ async def _verified(
         with suppress(AclNotFoundError):
             authz = agent.get_authorizer(token)
             if not isinstance(authz, Authorizer):
-                lookup = then_shielded(authz, lambda found: found)
-                authz = await asyncio.wait_for(lookup, _LOOKUP_S)
+                authz = await asyncio.wait_for(shield(authz), _LOOKUP_S)
             if isinstance(authz, UnresolvedAuthorizer):
                 return
             if all(need.is_met(authz) for need in needs if need.token == token):
