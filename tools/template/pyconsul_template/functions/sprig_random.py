@@ -13,8 +13,6 @@ import uuid
 from cryptography.hazmat.primitives import padding
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 
-from pyconsul_template.ctmpl.values import go_bytes
-
 LENGTH_MAX = 65_536
 _AES_BLOCK = 16
 _BCRYPT_COST = 10
@@ -28,6 +26,10 @@ def _length(count: int) -> int:
 
 def _random_text(alphabet: str, count: int) -> str:
     return "".join(secrets.choice(alphabet) for _ in range(_length(count)))
+
+
+def _encoded(text: str) -> bytes:
+    return text.encode("utf-8", "surrogateescape")
 
 
 def random_alphanumeric(count: int) -> str:
@@ -79,7 +81,7 @@ def bcrypt_hash(password: str) -> str:
     except ImportError:
         raise ValueError("install the bcrypt package: pip install bcrypt") from None
     salt = bcrypt.gensalt(_BCRYPT_COST, b"2a")
-    return bcrypt.hashpw(go_bytes(password), salt).decode()
+    return bcrypt.hashpw(_encoded(password), salt).decode()
 
 
 def htpasswd(user: str, password: str) -> str:
@@ -91,7 +93,7 @@ def htpasswd(user: str, password: str) -> str:
 
 def _aes(password: str, vector: bytes) -> Cipher[modes.CBC]:
     # Sprig uses the password itself as the key, without key derivation.
-    key = go_bytes(password)[:32].ljust(32, b"\0")
+    key = _encoded(password)[:32].ljust(32, b"\0")
     return Cipher(algorithms.AES(key), modes.CBC(vector))
 
 
@@ -101,7 +103,7 @@ def encrypt_aes(password: str, text: str) -> str:
         return ""
     vector = secrets.token_bytes(_AES_BLOCK)
     padder, cipher = padding.PKCS7(128).padder(), _aes(password, vector).encryptor()
-    padded = padder.update(go_bytes(text)) + padder.finalize()
+    padded = padder.update(_encoded(text)) + padder.finalize()
     return base64.b64encode(vector + cipher.update(padded) + cipher.finalize()).decode()
 
 
@@ -158,7 +160,7 @@ def derive_password(counter: int, kind: str, master: str, user: str, site: str) 
     if kind not in _PATTERNS:
         raise ValueError(f"the password type is not one of {', '.join(_PATTERNS)}")
     key = hashlib.scrypt(
-        go_bytes(master), salt=_scoped(user), n=32768, r=8, p=2, maxmem=1 << 26
+        _encoded(master), salt=_scoped(user), n=32768, r=8, p=2, maxmem=1 << 26
     )
     first, *seed = hmac.digest(key, _scoped(site) + counter.to_bytes(4), "sha256")
     pattern = _PATTERNS[kind][first % len(_PATTERNS[kind])]
@@ -168,4 +170,4 @@ def derive_password(counter: int, kind: str, master: str, user: str, site: str) 
 
 
 def _scoped(name: str) -> bytes:
-    return _SCOPE + len(go_bytes(name)).to_bytes(4) + go_bytes(name)
+    return _SCOPE + len(_encoded(name)).to_bytes(4) + _encoded(name)
