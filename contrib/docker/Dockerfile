@@ -21,6 +21,10 @@ FROM $BASE_IMAGE
 RUN apt-get update \
     && apt-get install --yes --no-install-recommends ca-certificates curl jq \
     && rm -rf /var/lib/apt/lists/* /var/cache/apt/archives/*.deb
+# Python's images have no bytecode for the standard library. Compiling it at each start
+# would more than double the CPU time that an agent needs to start.
+RUN python3 -m compileall -q -x '/(test|tests|site-packages)/' \
+    "$(python3 -c 'import sysconfig; print(sysconfig.get_path("stdlib"))')"
 # /pyconsul is where earlier builds of this image kept its files.
 # HashiCorp's Helm chart runs /bin/consul, and its test writes to the working directory.
 # /var/lib/pyconsul is the data_dir that `pyconsul secure-init` configures.

@@ -222,6 +222,15 @@ def test_the_default_command_serves_other_hosts_as_an_unprivileged_user(containe
     assert agent.exec(*agent.health_check).returncode == 1
 
 
+def test_a_start_compiles_no_module(container):
+    program = "import asyncio, httpx, pyconsul.cli.main"
+    done = container(1).exec("python", "-v", "-c", program)
+    assert done.returncode == 0, done.stderr[-4000:]
+    loaded = [x for x in done.stderr.splitlines() if x.startswith("# code object from")]
+    assert any("asyncio" in line for line in loaded)
+    assert [line for line in loaded if ".pyc" not in line] == []
+
+
 def test_the_variables_of_the_official_image_configure_a_server(container):
     agent, other = container(1), container(2)
     local = {"server": True, "bootstrap": True, "datacenter": "shops"}
