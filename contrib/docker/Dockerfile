@@ -13,7 +13,10 @@ COPY client client
 COPY support support
 COPY tools tools
 COPY docs docs
-RUN python3 -m venv /opt/pyconsul && /opt/pyconsul/bin/pip install --no-cache-dir '.[mesh,backup]' \
+# With SOURCE_DATE_EPOCH, Python validates the bytecode by a hash of its source.
+# A copy between images can change the modification times, which would invalidate it.
+RUN python3 -m venv /opt/pyconsul \
+    && SOURCE_DATE_EPOCH=$(date +%s) /opt/pyconsul/bin/pip install --no-cache-dir '.[mesh,backup]' \
     && ln -s pyconsul /opt/pyconsul/bin/consul
 
 FROM $BASE_IMAGE

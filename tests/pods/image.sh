@@ -49,7 +49,7 @@ exists "$built" || buildah build "$policy" --isolation=chroot --network=host --f
 container=$(buildah from "$policy" --pull-never "$built")
 trap 'buildah rm "$container" >/dev/null' EXIT
 buildah run --isolation=chroot --network=host --user=0 --volume="$PWD:/src:ro" "$container" \
-  pip install --quiet --no-cache-dir --no-deps --force-reinstall /src
+  env SOURCE_DATE_EPOCH="$(date +%s)" pip install --quiet --no-cache-dir --no-deps --force-reinstall /src
 rm -f "$archive.new"
 buildah commit "$policy" --quiet --format=docker "$container" "docker-archive:$archive.new:$image"
 mv "$archive.new" "$archive"
