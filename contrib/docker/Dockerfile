@@ -16,7 +16,8 @@ COPY docs docs
 # With SOURCE_DATE_EPOCH, Python validates the bytecode by a hash of its source.
 # A copy between images can change the modification times, which would invalidate it.
 RUN python3 -m venv /opt/pyconsul \
-    && SOURCE_DATE_EPOCH=$(date +%s) /opt/pyconsul/bin/pip install --no-cache-dir '.[mesh,backup]' \
+    && SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(date +%s)} \
+        /opt/pyconsul/bin/pip install --no-cache-dir '.[mesh,backup]' \
     && ln -s pyconsul /opt/pyconsul/bin/consul
 
 FROM $BASE_IMAGE
@@ -26,7 +27,7 @@ RUN apt-get update \
     && rm -rf /var/lib/apt/lists/* /var/cache/apt/archives/*.deb
 # Python's images have no bytecode for the standard library. Compiling it at each start
 # would more than double the CPU time that an agent needs to start.
-RUN python3 -m compileall -q -x '/(test|tests|site-packages)/' \
+RUN python3 -m compileall -qf --invalidation-mode checked-hash -x '/(test|tests|site-packages)/' \
     "$(python3 -c 'import sysconfig; print(sysconfig.get_path("stdlib"))')"
 # /pyconsul is where earlier builds of this image kept its files.
 # HashiCorp's Helm chart runs /bin/consul, and its test writes to the working directory.

@@ -224,11 +224,16 @@ def test_the_default_command_serves_other_hosts_as_an_unprivileged_user(containe
 
 def test_a_start_compiles_no_module(container):
     program = "import asyncio, httpx, pyconsul.cli.main"
-    done = container(1).exec("python", "-v", "-c", program)
+    host = container(1)
+    done = host.exec("python", "-v", "-c", program)
     assert done.returncode == 0, done.stderr[-4000:]
     loaded = [x for x in done.stderr.splitlines() if x.startswith("# code object from")]
     assert any("asyncio" in line for line in loaded)
     assert [line for line in loaded if ".pyc" not in line] == []
+    # The fifth byte is 3 if a hash validates the file, instead of a modification time.
+    flags = "import sys; print({open(x, 'rb').read(5)[4] for x in sys.argv[1:]})"
+    files = [line.split("'")[1] for line in loaded]
+    assert host.exec("python", "-c", flags, *files).stdout == "{3}\n"
 
 
 def test_the_variables_of_the_official_image_configure_a_server(container):
