@@ -117,6 +117,17 @@ check() {
     k exec "$pod" -c consul -- cat $file | k exec -i $TOOL -c consul -- sh -c "cat > $file"
     pyconsul "$pod" migrate check -in-place $flags
   done
+  check_cpu
+}
+
+# A server at its limit answers logins after the 5 s for which a client pod waits.
+check_cpu() {
+  local limit
+  limit=$(field "$statefulset" ".spec.template.spec.containers$CONTAINER.resources.limits.cpu")
+  [[ $limit =~ ^[0-9]+m$ && ${limit%m} -lt 250 ]] || return 0
+  echo "Warning: the servers are limited to $limit of CPU. A few requests a second can use" \
+    "that up in pyconsul, and new pods then cannot log in." \
+    "Add server.resources.limits.cpu=1 to the values of the switch." >&2
 }
 
 status() {
