@@ -86,6 +86,13 @@ def server_ids(release):
     return {pod["metadata"]["uid"] for pod in release.get(SERVER_PODS)["items"]}
 
 
+def register_proxy(release, service):
+    proxy = {"Kind": "connect-proxy", "Service": f"{service}-proxy", "Port": 1}
+    proxy["Proxy"] = {"DestinationServiceName": service}
+    node = {"Node": "outside", "Address": "10.244.9.9", "Service": proxy}
+    release.request("catalog/register", json.dumps(node))
+
+
 def set_manual_ip(release, service, address):
     manual = {"Service": service, "ManualVIPs": [address]}
     assert release.request("internal/service-virtual-ip", json.dumps(manual))["Found"]
@@ -113,6 +120,7 @@ def test_the_check_passes_and_changes_nothing(consul_release):
     with release.procedure("Check", "consul", outage_s=5):
         report = release.run(steps("Check the release"))
     assert report.count("The server will import") == release.servers
+    assert "the servers are limited to 100m of CPU" in report
     assert server_ids(release) == before
 
 
@@ -162,10 +170,7 @@ def test_the_hand_back_returns_to_consul(consul_release):
     release = consul_release
     # The injector does not know these addresses, so only the script can restore them.
     for service, address in {"db": "10.244.9.10", "cache": "10.244.9.20"}.items():
-        proxy = {"Kind": "connect-proxy", "Service": f"{service}-proxy", "Port": 1}
-        proxy["Proxy"] = {"DestinationServiceName": service}
-        node = {"Node": "outside", "Address": "10.244.9.9", "Service": proxy}
-        release.request("catalog/register", json.dumps(node))
+        register_proxy(release, service)
         set_manual_ip(release, service, address)
     with replacing_servers(release, "Go back", "consul"):
         # The first new pod is still paused, and then all servers are converted.
@@ -183,13 +188,19 @@ def test_the_hand_back_repairs_a_plain_rollback(consul_release):
     release, pod = consul_release, f"consul-server-{consul_release.servers - 1}"
     revision = release.run("helm status consul -n consul | sed -n 's/^REVISION: //p'")
     switch(release)
+    register_proxy(release, "db")
     set_manual_ip(release, "db", "10.244.9.11")
-    limits = {"outage_s": 180} if release.servers == 1 else {}
-    with replacing_servers(release, "Repair", "consul", may_exit=[pod], **limits):
+    (client,) = release.get("pods -l component=client")["items"]
+    # The rollback replaces the client pod too. If the chart's init container chooses
+    # the server that is stopping, it retries that address for minutes and then exits.
+    limits = {"may_exit": [pod, "consul-client-"]}
+    limits |= {"outage_s": 180} if release.servers == 1 else {}
+    with replacing_servers(release, "Repair", "consul", **limits) as figures:
         release.run(f"helm rollback consul -n consul {revision}")
         until(lambda: "invalid database" in release.kubectl(f"logs {pod} || true"))
         repair = steps("Repair a rollback")
         assert "Killed" in release.run(KILLED_AFTER_CONVERSION + repair, fails=True)
         assert "The hand-back is complete" in release.run(repair)
+    assert client["metadata"]["name"] not in figures.exits
     assert_is_as_helm_made_it(release)
     assert_has_manual_ip(release, "db", "10.244.9.11")
