@@ -190,17 +190,12 @@ def test_the_hand_back_repairs_a_plain_rollback(consul_release):
     switch(release)
     register_proxy(release, "db")
     set_manual_ip(release, "db", "10.244.9.11")
-    (client,) = release.get("pods -l component=client")["items"]
-    # The rollback replaces the client pod too. If the chart's init container chooses
-    # the server that is stopping, it retries that address for minutes and then exits.
-    limits = {"may_exit": [pod, "consul-client-"]}
-    limits |= {"outage_s": 180} if release.servers == 1 else {}
-    with replacing_servers(release, "Repair", "consul", **limits) as figures:
+    limits = {"outage_s": 180} if release.servers == 1 else {}
+    with replacing_servers(release, "Repair", "consul", may_exit=[pod], **limits):
         release.run(f"helm rollback consul -n consul {revision}")
         until(lambda: "invalid database" in release.kubectl(f"logs {pod} || true"))
         repair = steps("Repair a rollback")
         assert "Killed" in release.run(KILLED_AFTER_CONVERSION + repair, fails=True)
         assert "The hand-back is complete" in release.run(repair)
-    assert client["metadata"]["name"] not in figures.exits
     assert_is_as_helm_made_it(release)
     assert_has_manual_ip(release, "db", "10.244.9.11")
