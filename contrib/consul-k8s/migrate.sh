@@ -125,8 +125,8 @@ check_cpu() {
   local limit
   limit=$(field "$statefulset" ".spec.template.spec.containers$CONTAINER.resources.limits.cpu")
   [[ $limit =~ ^[0-9]+m$ && ${limit%m} -lt 250 ]] || return 0
-  echo "Warning: the servers are limited to $limit of CPU. A few requests a second can use" \
-    "that up in pyconsul, and new pods then cannot log in." \
+  echo "Warning: the servers are limited to $limit of CPU. pyconsul can reach that limit" \
+    "with a few requests a second, and new pods then cannot log in." \
     "Add server.resources.limits.cpu=1 to the values of the switch." >&2
 }
 
