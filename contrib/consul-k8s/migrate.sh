@@ -9,6 +9,7 @@ WAIT_S=900
 CONTAINER='[?(@.name=="consul")]'
 READY='.status.conditions[?(@.type=="Ready")].status'
 PAUSE='.status.initContainerStatuses[?(@.name=="hand-back")].state.running'
+LOGIN='.status.initContainerStatuses[?(@.name=="client-acl-init")].state.running'
 REVISION=.metadata.labels.controller-revision-hash
 TOOL=pyconsul-migrate
 # consul-k8s gives each mesh service a manual virtual IP, which Consul does not load from
@@ -40,6 +41,7 @@ find_release() {
   set -- $(k get statefulset -l "chart=consul-helm,component=server,release=$RELEASE" -o name)
   [ $# = 1 ] || fail "Cannot find the servers of the release $RELEASE in the namespace $NAMESPACE."
   statefulset=$1 name=${1#*/} servers=()
+  clients=chart=consul-helm,component=client,release=$RELEASE
   for ((number = $(field "$1" .spec.replicas) - 1; number >= 0; number--)); do
     servers+=("$name-$number")
   done
@@ -228,6 +230,28 @@ replace_stuck_pods() {
   done
 }
 
+clients_in_login() {
+  k get pods -l "$clients" --field-selector=status.phase=Pending \
+    -o "jsonpath={range .items[*]}{.metadata.name} {$LOGIN.startedAt}{'\n'}{end}" |
+    sed -n 's/ ..*//p'
+}
+
+# A client pod retries its login at one address for seven minutes, even if that server is gone.
+# Its replacement needs all servers, but a client that stays down must not stop the hand-back.
+replace_stuck_clients() {
+  local pods
+  pods=$(clients_in_login) && [ -n "$pods" ] || return 0
+  echo "Waiting for the login of" $pods
+  sleep 30 # The cluster's DNS can still have a server's old address.
+  if pods=$(clients_in_login | grep -Fx "$pods"); then
+    echo "Replacing the client pods that have not logged in:" $pods
+    k delete pod $pods --wait=false >/dev/null &&
+      k rollout status daemonset -l "$clients" --timeout=90s >/dev/null 2>&1 ||
+      echo "Continuing, although some client pods are not ready"
+  fi
+  wait_until "healthy servers" are_stable
+}
+
 # This prints consul, pyconsul, or "fresh" for a pyconsul server that never ran Consul.
 program() {
   k exec "$1" -c consul -- sh -c '
@@ -328,7 +352,10 @@ hand_back() {
     fail "CONSUL_IMAGE is not an image of Consul."
   converted=" "
   while wait_until "healthy servers" choose_next && [ -n "$next" ]; do
-    if $is_running; then require_offer "$next" "$@"; fi
+    if $is_running; then
+      replace_stuck_clients
+      require_offer "$next" "$@"
+    fi
     convert "$next"
   done
   restore_manual_ips

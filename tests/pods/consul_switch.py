@@ -39,6 +39,14 @@ kubectl() {
 }
 export -f kubectl
 """
+# The client pod must be ready before the guide restarts it.
+READY_CLIENT = """
+kubectl() {
+  [[ $* != "rollout restart daemonset"* ]] || command kubectl wait -n consul pods \
+    -l component=client --for=condition=Ready --timeout=0 || return
+  command kubectl "$@"
+}
+"""
 # A server's pod cannot be scheduled, and the StatefulSet is then corrected.
 STUCK = """
 select_nodes() {
@@ -196,6 +204,8 @@ def test_the_hand_back_repairs_a_plain_rollback(consul_release):
         until(lambda: "invalid database" in release.kubectl(f"logs {pod} || true"))
         repair = steps("Repair a rollback")
         assert "Killed" in release.run(KILLED_AFTER_CONVERSION + repair, fails=True)
-        assert "The hand-back is complete" in release.run(repair)
+        report = release.run(READY_CLIENT + repair if release.servers > 1 else repair)
+        print(report)
+        assert "The hand-back is complete" in report
     assert_is_as_helm_made_it(release)
     assert_has_manual_ip(release, "db", "10.244.9.11")
