@@ -230,26 +230,30 @@ replace_stuck_pods() {
   done
 }
 
-clients_in_login() {
-  k get pods -l "$clients" --field-selector=status.phase=Pending \
+# A client pod retries its login at one address for seven minutes, even if that server is gone.
+# A pod that logs no error is healthy, even if the chart's startupStagger delays its login.
+stuck_clients() {
+  local pod
+  for pod in $(k get pods -l "$clients" --field-selector=status.phase=Pending \
     -o "jsonpath={range .items[*]}{.metadata.name} {$LOGIN.startedAt}{'\n'}{end}" |
-    sed -n 's/ ..*//p'
+    sed -n 's/ ..*//p'); do
+    [ -z "$(k logs "$pod" -c client-acl-init --tail=5 | grep -iw error)" ] || echo "$pod"
+  done
 }
 
-# A client pod retries its login at one address for seven minutes, even if that server is gone.
-# Its replacement needs all servers, but a client that stays down must not stop the hand-back.
-replace_stuck_clients() {
-  local pods
-  pods=$(clients_in_login) && [ -n "$pods" ] || return 0
-  echo "Waiting for the login of" $pods
+# A client that stays down must not stop the hand-back.
+replace_clients() { # replace_clients LINES_WITH_PODS
+  local pods end
+  echo "Waiting for the login of" $1
   sleep 30 # The cluster's DNS can still have a server's old address.
-  if pods=$(clients_in_login | grep -Fx "$pods"); then
-    echo "Replacing the client pods that have not logged in:" $pods
-    k delete pod $pods --wait=false >/dev/null &&
-      k rollout status daemonset -l "$clients" --timeout=90s >/dev/null 2>&1 ||
-      echo "Continuing, although some client pods are not ready"
-  fi
-  wait_until "healthy servers" are_stable
+  pods=$(stuck_clients | grep -Fx "$1") || return 0
+  echo "Replacing the client pods that have not logged in:" $pods
+  k delete pod $pods --wait=false >/dev/null || return 0
+  end=$((SECONDS + 90))
+  while [ -n "$(k get daemonset -l "$clients" -o 'jsonpath={..numberUnavailable}')" ]; do
+    [ $SECONDS -lt $end ] || { echo "Continuing, although some client pods are not ready" && break; }
+    sleep 1
+  done
 }
 
 # This prints consul, pyconsul, or "fresh" for a pyconsul server that never ran Consul.
@@ -334,7 +338,7 @@ with httpx.Client(verify=context, headers=headers, timeout=30, trust_env=False) 
 }
 
 hand_back() {
-  local copy=/spec/initContainers/0
+  local copy=/spec/initContainers/0 stuck waited_before=
   : "${CONSUL_IMAGE:?is not set}"
   case $(field "$statefulset" .spec.updateStrategy.rollingUpdate.partition) in
     "" | 0) ;;
@@ -353,7 +357,11 @@ hand_back() {
   converted=" "
   while wait_until "healthy servers" choose_next && [ -n "$next" ]; do
     if $is_running; then
-      replace_stuck_clients
+      if [ "$waited_before" != "$next" ] && stuck=$(stuck_clients) && [ -n "$stuck" ]; then
+        replace_clients "$stuck"
+        waited_before=$next
+        continue # A server may have exited in the meantime.
+      fi
       require_offer "$next" "$@"
     fi
     convert "$next"

@@ -1,6 +1,7 @@
 """The tests that the parts with one server and with three have in common."""
 
 import json
+import re
 from contextlib import contextmanager
 
 from typed_docs import blocks, script
@@ -205,7 +206,7 @@ def test_the_hand_back_repairs_a_plain_rollback(consul_release):
         repair = steps("Repair a rollback")
         assert "Killed" in release.run(KILLED_AFTER_CONVERSION + repair, fails=True)
         report = release.run(READY_CLIENT + repair if release.servers > 1 else repair)
-        print(report)
+        print(*re.findall("Replacing the client pods.*", report), sep="\n")
         assert "The hand-back is complete" in report
     assert_is_as_helm_made_it(release)
     assert_has_manual_ip(release, "db", "10.244.9.11")
