@@ -365,6 +365,7 @@ hand_back() {
       require_offer "$next" "$@"
     fi
     convert "$next"
+    waited_before=
   done
   restore_manual_ips
   remove_pause
