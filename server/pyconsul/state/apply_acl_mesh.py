@@ -13,7 +13,7 @@ from typing import Any, NamedTuple, Protocol, cast
 from msgspec import Struct
 from msgspec.structs import replace
 
-from pyconsul.state.commands import encode_plain
+from pyconsul.state.commands import ACL_BOOTSTRAP, encode_plain
 from pyconsul.state.memdb.schema import Schema, Table, maps, plain_map
 from pyconsul.state.tables.all import Tables
 from pyconsul.state.tables.declared import (
@@ -172,8 +172,7 @@ def _set_batch(number: int, field: str) -> Apply:
 
 def _check_links(tables: Tables, record: Plain) -> None:
     """Reject a role or token that links to a missing record, as Consul does."""
-    links = ("Policies", POLICIES, "policy"), ("Roles", ROLES, "role")
-    for field, kind, noun in links:
+    for field, kind, noun in ("Policies", POLICIES, "policy"), ("Roles", ROLES, "role"):
         for link in maps(record.get(field)):
             if tables.declared[kind.number].find(link.get("ID")) is None:
                 raise CommandError(f"No such {noun} with ID: {link.get('ID')}")
@@ -227,6 +226,8 @@ def _bootstrap(tables: Tables, index: int, body: Plain) -> object:
     last = tables.journal.indexes.get(BOOTSTRAP, 0)
     if last and body.get("ResetIndex") != last:
         raise CommandError(f"ACL bootstrap no longer allowed (reset index: {last})")
+    if tables.journal.as_consul:
+        _check_links(tables, plain_map(body.get("Token")))
     _write(tables, index, TOKENS, plain_map(body.get("Token")))
     tables.journal.bump(BOOTSTRAP, index)
     return True
@@ -236,8 +237,7 @@ def _legacy_acl(tables: Tables, index: int, body: Plain) -> object:
     """Apply a command for a legacy (pre-1.4) token, which embeds its rules."""
     acl, op = plain_map(body.get("ACL")), body.get("Op")
     secret, tokens = acl.get("ID") or "", _table(tables, TOKENS)
-    matching = tokens.where("SecretID", secret)
-    stored = matching[0] if matching else ACLToken()
+    stored = next(iter(tokens.where("SecretID", secret)), ACLToken())
     if op == "delete":
         tokens.delete(index, TOKENS.key(stored))
     elif op in ("set", "force-set"):
@@ -263,8 +263,7 @@ def _connect_ca(tables: Tables, index: int, body: Plain) -> object:
     if op in ("set-roots", "set-config", "set-roots-config"):
         return _set_ca(tables, index, body, str(op))
     if op == "set-provider-state":
-        state = plain_map(body.get("ProviderState"))
-        _write(tables, index, CA_PROVIDER_STATES, state)
+        _write(tables, index, CA_PROVIDER_STATES, plain_map(body.get("ProviderState")))
     elif op == "delete-provider-state":
         state = plain_map(body.get("ProviderState"))
         states.delete(index, CA_PROVIDER_STATES.read(state).id)
@@ -379,7 +378,7 @@ def _batches() -> Iterable[tuple[int, Apply]]:
 
 COMMANDS: dict[int, Apply] = {
     4: _legacy_acl,
-    11: _bootstrap,
+    ACL_BOOTSTRAP: _bootstrap,
     12: _intention,
     13: _connect_ca,
     21: _leaf,

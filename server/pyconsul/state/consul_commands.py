@@ -60,6 +60,8 @@ _CHECKS_LINKS = _has(b"\xb1AllowMissingLinks\xc2")
 IS_FROM_CONSUL: dict[int, Callable[[bytes], bool]] = {
     commands.REGISTER: _EMPTY_CATALOG_FIELD,
     commands.TXN: _EMPTY_CATALOG_FIELD,
+    # Consul omits the token's Type, or sets it to "management".
+    commands.ACL_BOOTSTRAP: lambda command: b"\xa4Type\xa0" not in command,
     CONFIG_ENTRY: _has_hash,
     INTENTIONS.number: _has_peer_or_token,
     ROLES.number: _CHECKS_LINKS,

@@ -8,7 +8,11 @@ from state_help import Log, image
 
 from pyconsul.lib.protobuf import message, number, text
 from pyconsul.state import commands
-from pyconsul.state.apply_acl_mesh import acl_delete_command, acl_write_command
+from pyconsul.state.apply_acl_mesh import (
+    BOOTSTRAP,
+    acl_delete_command,
+    acl_write_command,
+)
 from pyconsul.state.consul_commands import marked
 from pyconsul.state.consul_limits import unacceptable_records
 from pyconsul.state.rules.consul.catalog import with_ignored_ports
@@ -19,13 +23,14 @@ from pyconsul.state.tables.declared import (
     AUTH_METHODS,
     CA_CONFIG,
     FEDERATION_STATES,
+    POLICIES,
     SYSTEM_METADATA,
     TOKENS,
 )
 from pyconsul.state.tables.peerings import PEERING_SECRETS, PEERINGS, TRUST_BUNDLES
 from pyconsul.state.tables.resources import RESOURCES
 from pyconsul.state.tables.virtual_ips import ENABLED_KEY, GATEWAYS_KEY
-from pyconsul.types.acl import ACLAuthMethod, ACLToken
+from pyconsul.types.acl import ACLAuthMethod, ACLPolicy, ACLToken, ACLTokenPolicyLink
 from pyconsul.types.catalog_keys import LOCAL, Scope
 from pyconsul.types.errors import CommandError, UnknownCommandError
 from pyconsul.types.gomsgpack import pack, to_plain, unpack
@@ -328,6 +333,36 @@ def test_the_deletion_of_an_acl_record_ignores_case(kind, record, key, is_old_lo
     store.apply(1, acl_write_command(kind, [record]))
     store.apply(2, acl_delete_command(kind, [key]))
     assert len(store.table(kind).rows) == is_old_log
+
+
+def bootstrap_command(name, token_type):
+    links = [ACLTokenPolicyLink(id="management")]
+    token = to_plain(ACLToken(accessor_id=name, secret_id=name, policies=links))
+    if token_type is None:
+        del token["Type"]
+    elif token_type:
+        token["Type"] = token_type
+    body = {"ResetIndex": 0, "Token": token}
+    return commands.encode_plain(commands.ACL_BOOTSTRAP, body)
+
+
+@pytest.mark.parametrize(
+    ("token_type", "since", "stored", "index"),
+    [
+        pytest.param(None, 1, "retried", 3, id="Consul 1.22"),
+        pytest.param("management", 1, "retried", 3, id="Consul 1.7"),
+        pytest.param(None, 4, "early", 1, id="before Consul's rules"),
+        pytest.param("", 1, "early", 1, id="pyconsul"),
+    ],
+)
+def test_consul_rejects_a_bootstrap_before_its_policy(token_type, since, stored, index):
+    store = StateStore()
+    store.consul_rules_since = since
+    store.apply(1, bootstrap_command("early", token_type))
+    store.apply(2, acl_write_command(POLICIES, [ACLPolicy(id="management", name="m")]))
+    store.apply(3, bootstrap_command("retried", token_type))
+    assert [token.secret_id for token in store.table(TOKENS).all()] == [stored]
+    assert store.table_index(BOOTSTRAP) == index
 
 
 @pytest.mark.parametrize(("before", "after"), [([], None), (None, [])])

@@ -40,7 +40,6 @@ from pyconsul.types.gotime import Time
 from pyconsul.types.messages import Reply
 
 _log = logging.getLogger("server.acl")
-_BOOTSTRAP_COMMAND = 11
 
 
 class AclInitializer:
@@ -126,7 +125,7 @@ def _token(
 
 def _bootstrap(server: Context, token: ACLToken, reset: int) -> Future[object]:
     body = {"ResetIndex": reset, "Token": to_plain(token)}
-    return server.log.propose(commands.encode_plain(_BOOTSTRAP_COMMAND, body))
+    return server.log.propose(commands.encode_plain(commands.ACL_BOOTSTRAP, body))
 
 
 def _log_failure(done: Future[object]) -> None:
