@@ -218,17 +218,20 @@ def _delete_method_records(
 
 
 def _bootstrap(tables: Tables, index: int, body: Plain) -> object:
-    """Apply the Raft command that stores the ACL bootstrap token.
+    """Store the bootstrap token, if it is the first or resets the previous bootstrap.
 
-    If ACLs are already bootstrapped, raise ``CommandError`` unless the command's
-    ``ResetIndex`` equals the Raft index of the previous bootstrap.
+    Earlier releases accepted a bootstrap that Consul had rejected for its missing
+    policy. Servers can then disagree about the index, and all must apply a reset.
     """
-    last = tables.journal.indexes.get(BOOTSTRAP, 0)
-    if last and body.get("ResetIndex") != last:
+    last, reset = tables.journal.indexes.get(BOOTSTRAP, 0), body.get("ResetIndex") or 0
+    token, policies = plain_map(body.get("Token")), _table(tables, POLICIES)
+    linked = (policies.find(link.get("ID")) for link in maps(token.get("Policies")))
+    precedes_policy = any(p and 0 < min(reset, last) < p.create_index for p in linked)
+    if last and reset != last and not precedes_policy:
         raise CommandError(f"ACL bootstrap no longer allowed (reset index: {last})")
     if tables.journal.as_consul:
-        _check_links(tables, plain_map(body.get("Token")))
-    _write(tables, index, TOKENS, plain_map(body.get("Token")))
+        _check_links(tables, token)
+    _write(tables, index, TOKENS, token)
     tables.journal.bump(BOOTSTRAP, index)
     return True
 
@@ -322,10 +325,7 @@ def config_indexes(config: CAConfiguration, roots: Iterable[CARoot]) -> set[int]
 
 
 def _leaf(tables: Tables, index: int, body: Plain) -> object:
-    """Apply the command that allocates a Raft index for a new leaf certificate.
-
-    Returns the index. The certificate itself is not stored.
-    """
+    """Return the Raft index for a new leaf certificate, which is not stored."""
     return index
 
 
