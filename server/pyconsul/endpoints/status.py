@@ -67,6 +67,7 @@ def log_rules(server: Context, args: EmptyRequest, authz: Authorizer) -> Reply:
             is_new_log=not server.state.virtual_ips.is_old_log,
             consul_rules_since=server.state.consul_rules_since,
             consul_entries_since=server.state.consul_entries_since,
+            consul_bootstrap_since=server.state.consul_bootstrap_since,
             has_unlogged_recovery=True,
             consul_log_end=server.state.session_check_rules.consul_log_end,
         )

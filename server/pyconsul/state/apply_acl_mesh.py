@@ -218,20 +218,17 @@ def _delete_method_records(
 
 
 def _bootstrap(tables: Tables, index: int, body: Plain) -> object:
-    """Store the bootstrap token, if it is the first or resets the previous bootstrap.
+    """Apply the Raft command that stores the ACL bootstrap token.
 
-    Earlier releases accepted a bootstrap that Consul had rejected for its missing
-    policy. Servers can then disagree about the index, and all must apply a reset.
+    If ACLs are already bootstrapped, raise ``CommandError`` unless the command's
+    ``ResetIndex`` equals the Raft index of the previous bootstrap.
     """
-    last, reset = tables.journal.indexes.get(BOOTSTRAP, 0), body.get("ResetIndex") or 0
-    token, policies = plain_map(body.get("Token")), _table(tables, POLICIES)
-    linked = (policies.find(link.get("ID")) for link in maps(token.get("Policies")))
-    precedes_policy = any(p and 0 < min(reset, last) < p.create_index for p in linked)
-    if last and reset != last and not precedes_policy:
+    last = tables.journal.indexes.get(BOOTSTRAP, 0)
+    if last and body.get("ResetIndex") != last:
         raise CommandError(f"ACL bootstrap no longer allowed (reset index: {last})")
     if tables.journal.as_consul:
-        _check_links(tables, token)
-    _write(tables, index, TOKENS, token)
+        _check_links(tables, plain_map(body.get("Token")))
+    _write(tables, index, TOKENS, plain_map(body.get("Token")))
     tables.journal.bump(BOOTSTRAP, index)
     return True
 

@@ -107,6 +107,8 @@ class StateStore:
         """The first Raft index to which ``state/rules/consul`` applies."""
         self.consul_entries_since = 1
         """The first Raft index at which ``is_consul_entry`` recognizes commands."""
+        self.consul_bootstrap_since = 1
+        """The first Raft index at which Consul's ACL bootstrap needs its policy."""
         self.on_dropped: Callable[[Sequence[DroppedRecord]], None] | None = None
         """A callback that receives the records that a snapshot restore had to drop.
 
@@ -192,7 +194,9 @@ class StateStore:
                 and index >= self.consul_rules_since
                 and (journal.is_marked or IS_FROM_CONSUL[kind](command))
             )
-            if kind == CONFIG_ENTRY:
+            if kind == commands.ACL_BOOTSTRAP:
+                journal.as_consul &= index >= self.consul_bootstrap_since
+            elif kind == CONFIG_ENTRY:
                 is_recent = index >= self.consul_entries_since
                 journal.is_consul_entry = is_recent and is_consul_entry(command)
                 journal.as_consul |= journal.is_consul_entry

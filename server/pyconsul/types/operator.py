@@ -128,6 +128,8 @@ class LogRulesStatus(Record, frozen=True, kw_only=True):
     """Whether a recovery with ``peers.json`` adds no log entry on this server."""
     consul_log_end: int = 0
     """If not 0, session checks follow Consul's rules until a later command."""
+    consul_bootstrap_since: int = 0
+    """The first Raft index at which Consul's ACL bootstrap needs its policy, or 0."""
 
 
 class FeatureGateQuery(QueryOptions, frozen=True, kw_only=True):

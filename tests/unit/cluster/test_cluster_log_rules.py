@@ -166,17 +166,19 @@ def reporting(**indexes):
 
 
 def start_indexes(world):
-    return world.state.consul_rules_since, world.state.consul_entries_since
+    names = "rules", "entries", "bootstrap"
+    return tuple(getattr(world.state, f"consul_{name}_since") for name in names)
 
 
 @pytest.mark.parametrize(
     ("leader", "since"),
     [
-        (CONSUL, (1, 1)),
-        (current(2), (41, 41)),
-        (AT_9A3411B, (41, 41)),
-        (reporting(consul_rules_since=7), (7, 41)),
-        (reporting(consul_rules_since=7, consul_entries_since=9), (7, 9)),
+        (CONSUL, (1, 1, 1)),
+        (current(2), (41, 41, 41)),
+        (AT_9A3411B, (41, 41, 41)),
+        (reporting(consul_rules_since=7), (7, 41, 41)),
+        (reporting(consul_rules_since=7, consul_entries_since=9), (7, 9, 41)),
+        (reporting(consul_rules_since=7, consul_bootstrap_since=12), (7, 41, 12)),
     ],
 )
 def test_a_new_server_applies_consuls_rules_from_where_the_leader_does(
@@ -206,10 +208,10 @@ def test_an_upgraded_server_applies_consuls_rules_only_to_new_entries(tmp_path, 
         world = World()
         world.rules.open(tmp_path, bootstrap=True)
         assert stored or world.state.consul_rules_since > 90
-        assert world.state.consul_entries_since > 90
+        assert min(start_indexes(world)[1:]) > 90
         world.last_log_index = last_index
         world.rules.on_log_loaded()
-        assert start_indexes(world) == (stored or 91, 91)
+        assert start_indexes(world) == (stored or 91, 91, 91)
 
     (tmp_path / "consul-rules").write_text("")
     with pytest.raises(StartError, match="consul-rules is damaged"):

@@ -6,7 +6,6 @@ from msgspec.structs import replace
 from restored_stores import restored
 from state_help import Log, image
 
-from pyconsul.acl.builtin_policies import MANAGEMENT_ID
 from pyconsul.lib.protobuf import message, number, text
 from pyconsul.state import commands
 from pyconsul.state.apply_acl_mesh import (
@@ -336,24 +335,15 @@ def test_the_deletion_of_an_acl_record_ignores_case(kind, record, key, is_old_lo
     assert len(store.table(kind).rows) == is_old_log
 
 
-def bootstrap_command(name, token_type, reset=0):
-    links = [ACLTokenPolicyLink(id=MANAGEMENT_ID)]
+def bootstrap_command(name, token_type):
+    links = [ACLTokenPolicyLink(id="management")]
     token = to_plain(ACLToken(accessor_id=name, secret_id=name, policies=links))
     if token_type is None:
         del token["Type"]
     elif token_type:
         token["Type"] = token_type
-    body = {"ResetIndex": reset, "Token": token}
+    body = {"ResetIndex": 0, "Token": token}
     return commands.encode_plain(commands.ACL_BOOTSTRAP, body)
-
-
-def store_with_early_bootstrap(token_type, since):
-    store = StateStore()
-    store.consul_rules_since = since
-    store.apply(1, bootstrap_command("early", token_type))
-    store.apply(2, acl_write_command(POLICIES, [ACLPolicy(id=MANAGEMENT_ID, name="m")]))
-    store.apply(3, bootstrap_command("retried", token_type))
-    return store
 
 
 @pytest.mark.parametrize(
@@ -361,25 +351,18 @@ def store_with_early_bootstrap(token_type, since):
     [
         pytest.param(None, 1, "retried", 3, id="Consul 1.22"),
         pytest.param("management", 1, "retried", 3, id="Consul 1.7"),
-        pytest.param(None, 4, "early", 1, id="before Consul's rules"),
+        pytest.param(None, 4, "early", 1, id="applied by 0.12"),
         pytest.param("", 1, "early", 1, id="pyconsul"),
     ],
 )
 def test_consul_rejects_a_bootstrap_before_its_policy(token_type, since, stored, index):
-    store = store_with_early_bootstrap(token_type, since)
+    store = StateStore()
+    store.consul_bootstrap_since = since
+    store.apply(1, bootstrap_command("early", token_type))
+    store.apply(2, acl_write_command(POLICIES, [ACLPolicy(id="management", name="m")]))
+    store.apply(3, bootstrap_command("retried", token_type))
     assert [token.secret_id for token in store.table(TOKENS).all()] == [stored]
     assert store.table_index(BOOTSTRAP) == index
-
-
-@pytest.mark.parametrize("since", [1, 4])
-@pytest.mark.parametrize("reset", [1, 3])
-def test_servers_that_disagree_about_a_bootstrap_all_apply_its_reset(since, reset):
-    store = store_with_early_bootstrap(None, since)
-    assert store.apply(4, bootstrap_command("reset", "", reset)) is True
-    for index, outdated in (5, 0), (6, 3):
-        result = store.apply(index, bootstrap_command("again", "", outdated))
-        assert isinstance(result, CommandError)
-    assert store.table_index(BOOTSTRAP) == 4
 
 
 @pytest.mark.parametrize(("before", "after"), [([], None), (None, [])])

@@ -63,6 +63,8 @@ An earlier release applied the entries before it, and their effect must not chan
 """
 CONSUL_ENTRIES_FILE = "consul-entry-rules"
 """The same for the rules that 0.5 added for the config entry commands of Consul."""
+CONSUL_ACL_FILE = "consul-acl-rules"
+"""The same for the rule that 0.13 added for Consul's ACL bootstrap."""
 CONSUL_SESSIONS_FILE = "consul-session-checks"
 """A file in ``raft/`` with ``SessionCheckRules.consul_log_end``, unless that is 0."""
 VIRTUAL_RANGE_FILE = "virtual-ip-range"
@@ -93,6 +95,7 @@ class _Start(NamedTuple):
     consul_rules_since: int
     consul_entries_since: int
     consul_log_end: int = 0
+    consul_bootstrap_since: int = 1
 
 
 _NEW_LOG = _Start(
@@ -119,7 +122,7 @@ def mark_unversioned_log(data_dir: str) -> None:
             and not file_types.exists(path)
         ):
             rules = V2 if file_types.exists(directory / _RULES_2_FILE) else V1
-            _write(path, rules)
+            _write(path, _Start(rules, True, 0, 0))
             log.info("found the log of an earlier release: rules=%d", rules.version)
     except OSError as error:
         raise StartError(f"cannot write {path}: {format_os_error(error)}") from None
@@ -130,24 +133,18 @@ def mark_rules_unknown(directory: Path) -> None:
     _write(directory / FILE, None)
 
 
-def _write(
-    path: Path,
-    rules: Rules | None,
-    is_old_log: bool = True,
-    consul_rules_since: int = 0,
-    consul_entries_since: int = 0,
-    consul_log_end: int = 0,
-) -> None:
-    if consul_log_end:
-        _write_index(path.with_name(CONSUL_SESSIONS_FILE), consul_log_end)
+def _write(path: Path, start: _Start | None) -> None:
+    if start and start.consul_log_end:
+        _write_index(path.with_name(CONSUL_SESSIONS_FILE), start.consul_log_end)
     else:
         path.with_name(CONSUL_SESSIONS_FILE).unlink(missing_ok=True)
-    if rules is not None and consul_rules_since:
-        _write_index(path.with_name(CONSUL_RULES_FILE), consul_rules_since)
-        _write_index(path.with_name(CONSUL_ENTRIES_FILE), consul_entries_since)
-    if rules is not None and not is_old_log:
+    if start and start.consul_rules_since:
+        _write_index(path.with_name(CONSUL_RULES_FILE), start.consul_rules_since)
+        _write_index(path.with_name(CONSUL_ENTRIES_FILE), start.consul_entries_since)
+        _write_index(path.with_name(CONSUL_ACL_FILE), start.consul_bootstrap_since)
+    if start and not start.is_old_log:
         replace_file(path.with_name(NEW_LOG_FILE), b"", lasting=True)
-    text = _UNKNOWN if rules is None else rules.version
+    text = start.rules.version if start else _UNKNOWN
     replace_file(path, f"{text}\n".encode(), lasting=True)
 
 
@@ -178,13 +175,7 @@ def _read_or_create(path: Path, rules: Rules | None) -> Rules | None:
     """
     try:
         if not file_types.exists(path):
-            _write(
-                path,
-                rules,
-                is_old_log=False,
-                consul_rules_since=1,
-                consul_entries_since=1,
-            )
+            _write(path, None if rules is None else _NEW_LOG._replace(rules=rules))
         text = path.read_text(errors="replace").strip()
     except OSError as error:
         raise StartError(f"cannot use {path}: {format_os_error(error)}") from None
@@ -200,10 +191,10 @@ def _read_or_create(path: Path, rules: Rules | None) -> Rules | None:
 def _read_consul_rules(directory: Path, state: StateStore) -> None:
     state.consul_rules_since = _read_index(directory / CONSUL_RULES_FILE)
     state.consul_entries_since = _read_index(directory / CONSUL_ENTRIES_FILE)
+    state.consul_bootstrap_since = _read_index(directory / CONSUL_ACL_FILE)
     sessions, path = state.session_check_rules, directory / CONSUL_SESSIONS_FILE
-    is_empty = (
-        file_types.exists(path) and not path.stat().st_size
-    )  # It can lack the index.
+    # The file can lack the index.
+    is_empty = file_types.exists(path) and not path.stat().st_size
     sessions.consul_log_end = 1 if is_empty else _read_index(path, default=0)
 
 
@@ -298,6 +289,8 @@ class LogRules:
             state.consul_rules_since = self._save_end(directory / CONSUL_RULES_FILE)
         if state.consul_entries_since == _NEVER:
             state.consul_entries_since = self._save_end(directory / CONSUL_ENTRIES_FILE)
+        if state.consul_bootstrap_since == _NEVER:
+            state.consul_bootstrap_since = self._save_end(directory / CONSUL_ACL_FILE)
 
     def _save_end(self, path: Path) -> int:
         """Write the index after the last log entry to a file, and return it."""
@@ -328,10 +321,11 @@ class LogRules:
             try:
                 if (start := await self._ask_cluster()) is not None:
                     if path is not None:
-                        await asyncio.to_thread(_write, path, *start)
+                        await asyncio.to_thread(_write, path, start)
                     self._state.start_with(start.rules, is_old_log=start.is_old_log)
                     self._state.consul_rules_since = start.consul_rules_since
                     self._state.consul_entries_since = start.consul_entries_since
+                    self._state.consul_bootstrap_since = start.consul_bootstrap_since
                     sessions = self._state.session_check_rules
                     sessions.consul_log_end = start.consul_log_end
                     driver.resume_applying()
@@ -364,7 +358,8 @@ class LogRules:
     async def _initial_rules_of(self, address: str) -> _Start | None:
         if (status := await self._status_of(address)) is not None:
             rules, since = RULES.get(status.initial), status.consul_rules_since
-            if rules is None or _NEVER in (since, status.consul_entries_since):
+            later = status.consul_entries_since, status.consul_bootstrap_since
+            if rules is None or _NEVER in (since, *later):
                 return None
             entries = status.consul_entries_since or await self._next_index_of(address)
             return _Start(
@@ -373,6 +368,7 @@ class LogRules:
                 since or entries,
                 entries,
                 status.consul_log_end,
+                status.consul_bootstrap_since or await self._next_index_of(address),
             )
         if self._build_of(address) != UNVERSIONED_BUILD:
             return _NEW_LOG._replace(consul_log_end=await self._consul_log_end(address))
@@ -385,8 +381,8 @@ class LogRules:
         except ConsulError as error:
             if not lacks_method(error):
                 raise
-            return _Start(V1, True, since, since)
-        return _Start(V2, True, since, since)
+            return _Start(V1, True, since, since, 0, since)
+        return _Start(V2, True, since, since, 0, since)
 
     async def _consul_log_end(self, leader: str) -> int:
         """Return ``SessionCheckRules.consul_log_end`` under a Consul leader.

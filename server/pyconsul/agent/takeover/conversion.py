@@ -56,8 +56,8 @@ _REPLACED = (
     *("state", log_rules.FILE, log_rules.NEW_LOG_FILE, log_rules.CONSUL_RULES_FILE),
     *(log_rules.CONSUL_ENTRIES_FILE, bootstrap_guard.FILE, history_file.FILE),
     *(log_rules.CONSUL_SESSIONS_FILE, log_rules.VIRTUAL_RANGE_FILE),
-    *(SPARE_FILE, TAKEN_OVER_FILE, APPLIED_FILE, STALE_BOLT_FILE),
-    *(SNAPSHOTS, WAL_DIRECTORY),
+    *(log_rules.CONSUL_ACL_FILE, SPARE_FILE, TAKEN_OVER_FILE, APPLIED_FILE),
+    *(STALE_BOLT_FILE, SNAPSHOTS, WAL_DIRECTORY),
 )
 _RESERVE_BYTES = 32 << 20
 """The disk space for the first segments of a running server."""
