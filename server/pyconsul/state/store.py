@@ -203,6 +203,9 @@ class StateStore:
             result = handler(index, memoryview(command)[1:])
         except CommandError as error:
             journal.rollback()
+            if kind == commands.ACL_BOOTSTRAP and journal.as_consul:
+                # After a rollback, 0.12 must find a snapshot instead of this command.
+                self.session_check_rules.has_used_consul_rules = True
             return error
         except MsgpackError as error:
             journal.rollback()

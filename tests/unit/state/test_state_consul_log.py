@@ -363,6 +363,7 @@ def test_consul_rejects_a_bootstrap_before_its_policy(token_type, since, stored,
     store.apply(3, bootstrap_command("retried", token_type))
     assert [token.secret_id for token in store.table(TOKENS).all()] == [stored]
     assert store.table_index(BOOTSTRAP) == index
+    assert store.session_check_rules.has_used_consul_rules == (stored == "retried")
 
 
 @pytest.mark.parametrize(("before", "after"), [([], None), (None, [])])

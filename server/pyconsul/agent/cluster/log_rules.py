@@ -348,9 +348,7 @@ class LogRules:
         if errors and len(errors) == len(results):
             raise errors[0]
         directory = self._directory
-        is_imported = directory is not None and file_types.exists(
-            directory / TAKEN_OVER_FILE
-        )
+        is_imported = directory and file_types.exists(directory / TAKEN_OVER_FILE)
         end = self._driver.last_log_index + 1 if is_imported else 0
         own = _NEW_LOG._replace(consul_log_end=end)
         return next((result for result in results if isinstance(result, _Start)), own)
@@ -478,8 +476,7 @@ class LogRules:
         ]
 
     async def _status_of(self, address: str) -> LogRulesStatus | None:
-        """Call the ``Status.LogRules`` RPC on the server at ``address``; return its
-        response.
+        """Return the response of the server at ``address`` to ``Status.LogRules``.
 
         Return ``None`` if the server does not have this RPC. Consul and early pyconsul
         releases do not have it.

@@ -1,4 +1,4 @@
-"""Keep an earlier release from replaying session commands by its own rules."""
+"""Keep an earlier release from replaying sessions or a bootstrap by its own rules."""
 
 from __future__ import annotations
 

@@ -31,7 +31,7 @@ class SessionCheckRules(msgspec.Struct):
     It is 0 if pyconsul began the log, or a release below ``LEVEL`` had applied it.
     """
     has_used_consul_rules: bool = False
-    """Whether a release below ``LEVEL`` would replay an applied command differently."""
+    """Whether an earlier release would replay an applied command differently."""
 
     @property
     def selected(self) -> str:
