@@ -110,6 +110,17 @@ def start_watches(traffic, dc1, dc2):
     )
 
 
+def has_central_settings(datacenter):
+    """Consul's agent can register a sidecar first, and add its protocol much later."""
+    return all(
+        "protocol" in instance["ServiceProxy"].get("Config", {})
+        for name in ("web", "db")
+        for instance in datacenter.servers[0].get(
+            f"catalog/service/{name}-sidecar-proxy"
+        )
+    )
+
+
 def records(datacenter):
     server = datacenter.servers[0]
     stored = {path: server.get(path) for path in RECORDS}
@@ -171,6 +182,7 @@ def test_two_datacenters_migrate_and_roll_back_under_load(network, traffic):
         traffic.write_keys(datacenter.name, datacenter.clients)
         traffic.resolve(datacenter.clients[0], "web")
     start_watches(traffic, dc1, dc2)
+    until(lambda: all(map(has_central_settings, (dc1, dc2))), "the sidecars' protocol")
     traffic.check()
     before = {datacenter: records(datacenter) for datacenter in (dc1, dc2)}
 
