@@ -119,8 +119,7 @@ def test_consul_changes_between_two_of_its_own_tags(consul_release, request):
     release.install(values(images.CONSUL_AGAIN, request.module.SERVERS))
     *commands, _status = steps("Switch").splitlines()
     tags = f"PYCONSUL_IMAGE={images.CONSUL} CONSUL_IMAGE={images.CONSUL_AGAIN}"
-    # The chart can stop a server before the previous one votes, which loses the quorum.
-    with replacing_servers(release, "Consul's own upgrade", "consul", outage_s=90):
+    with replacing_servers(release, "Consul's own upgrade", "consul"):
         release.run("\n".join([tags, *commands]))
 
 
