@@ -40,6 +40,14 @@ kubectl() {
 }
 export -f kubectl
 """
+# The switch is killed after its second server.
+KILLED_AT_PARTITION_1 = """
+sleep() { [ $count != 1 ] || kill -KILL $$; command sleep "$@"; }
+"""
+# A pod below the partition would get Consul's image again.
+NO_PARTITION_2 = """
+helm() { [[ $* != *updatePartition=2* ]] && command helm "$@"; }
+"""
 # The client pod must be ready before the guide restarts it.
 READY_CLIENT = """
 kubectl() {
@@ -77,9 +85,17 @@ def replacing_servers(release, name, program, **limits):
     assert figures.failed_share[BY_KUBERNETES] <= 0.02
 
 
-def switch(release):
+def switch(release, *, is_interrupted=False):
+    commands = steps("Switch")
     with replacing_servers(release, "Switch", "pyconsul") as figures:
-        assert "Every agent of dc1 runs pyconsul" in release.run(steps("Switch"))
+        if is_interrupted:
+            release.run(KILLED_AT_PARTITION_1 + commands, fails=True)
+            strategy = release.get("statefulset consul-server")["spec"][
+                "updateStrategy"
+            ]
+            assert strategy["rollingUpdate"]["partition"] == 1
+            commands = NO_PARTITION_2 + commands
+        assert "Every agent of dc1 runs pyconsul" in release.run(commands)
     if release.servers > 1:
         assert figures.longest_failure_s[BY_CONSUL] <= LEAVING_CONSUL_S
 
@@ -133,7 +149,7 @@ def test_the_check_passes_and_changes_nothing(consul_release):
 
 
 def test_a_new_image_switches_the_release(consul_release):
-    switch(consul_release)
+    switch(consul_release, is_interrupted=consul_release.servers == 3)
 
 
 def test_data_that_consul_would_lose_stops_no_server(consul_release):
