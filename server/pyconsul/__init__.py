@@ -1,6 +1,6 @@
 """pyconsul: the agent, the server and the ``pyconsul`` command."""
 
-__version__ = "0.13.0"
+__version__ = "0.14.0"
 
 CONSUL_VERSION = "1.22.0"
 """The Consul API version that agents report, unless the key ``version`` is set.

@@ -19,6 +19,7 @@ RELEASES = {
     "0.10": "90861731",
     "0.11": "f6e2e2aa",
     "0.12": "36a24550e",
+    "0.13": "b04ad65d3",
 }
 """The commit of each release, oldest first."""
 PREVIOUS = list(RELEASES)[-1]
