@@ -17,7 +17,7 @@ rollout's restart cache. Format 7 adds the datacenter and restore IDs, and has t
 pending command in the state directory. Format 8 has the same content, and the space
 that a server reserves for elections. Format 9 adds overrides, and format 10 has the
 same content. Format 11 adds a template's last good inputs. Format 12 adds the digest of
-that template's output, and the addresses of an area's peer. Formats 13 and 14 have the
+that template's output, and the addresses of an area's peer. Formats 13 to 15 have the
 same content. Writing the archive requires ``vault``.
 """
 
