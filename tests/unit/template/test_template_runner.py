@@ -562,6 +562,35 @@ async def test_write_to_file_with_empty_permissions_keeps_the_mode(in_folder):
 
 
 @pytest.mark.anyio
+@pytest.mark.parametrize(
+    ("old", "value", "flags", "expected"),
+    [  # Observed in consul-template 0.43.1
+        ("old", "new", "newline", "new\n"),
+        ("old", "", "newline", "old"),
+        ("old", "", "append,newline", "old"),
+        ("old", " ", "", " "),
+        ("", "", "newline", "\n"),
+        (None, "", "", ""),
+    ],
+)
+async def test_preserve_on_empty(in_folder, old, value, flags, expected):
+    file = in_folder.folder / "f"
+    if old is not None:
+        file.write_text(old)
+        file.chmod(0o644)
+    call = f'writeToFile "f" "" "" "0600" "preserve_on_empty,{flags}"'
+    await render_once(in_folder, value, f'{{{{ key "a" | {call} }}}}')
+    assert (file.read_text(), file.stat().st_mode & 0o777) == (expected, 0o600)
+
+
+@pytest.mark.anyio
+async def test_preserve_on_empty_keeps_what_the_same_render_has_written(in_folder):
+    call = 'writeToFile "f" "" "" "" "preserve_on_empty"'
+    await render_once(in_folder, "x", f'{{{{ key "a" | {call} }}}}{{{{ {call} "" }}}}')
+    assert in_folder.out("f") == "x"
+
+
+@pytest.mark.anyio
 async def test_a_write_and_an_append_are_compared_as_one_file(in_folder: Bench) -> None:
     bench = in_folder
     text = (

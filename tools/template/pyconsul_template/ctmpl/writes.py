@@ -30,6 +30,8 @@ def parse_write(args: Sequence[str], root: Path | None) -> Write:
     name, user, group, perms = args[:4]
     flags = args[4] if len(args) == 6 else ""
     content = args[-1]
+    if "\n" in name:  # Such a path is probably a key, which later errors would show.
+        raise GoExecError("writeToFile: the path has a newline; the content comes last")
     # The directory path can contain symbolic links, but the file must not be one.
     path = Path(os.path.realpath(Path(name).parent)) / Path(name).name
     if Path(name).name in ("", "..") or not can_store(Path(name).name):
@@ -43,17 +45,16 @@ def parse_write(args: Sequence[str], root: Path | None) -> Write:
     if perms and not re.fullmatch(r"0?[0-7]{3,4}", perms):
         raise GoExecError(f"writeToFile: invalid permissions {perms!r}")
     words = {word.strip() for word in flags.split(",") if word.strip()}
-    if unknown := sorted(words - {"append", "newline"}):
+    if unknown := sorted(words - {"append", "newline", "preserve_on_empty"}):
         raise GoExecError(f"writeToFile: unknown flag {unknown[0]!r}")
-    if "newline" in words:
-        content += "\n"
     return Write(
         path=path,
         user=_owner_id("user", user, permissions.user_id),
         group=_owner_id("group", group, permissions.group_id),
         mode=int(perms, 8) if perms else None,
         is_appended="append" in words,
-        content=go_bytes(content),
+        content=go_bytes(content + "\n" * ("newline" in words)),
+        only_if_empty=not content and "preserve_on_empty" in words,
     )
 
 

@@ -28,6 +28,8 @@ class Write(Struct, frozen=True):
     mode: int | None
     is_appended: bool
     content: bytes
+    only_if_empty: bool = False
+    """Whether a file that has content keeps it, and gets only the owner and mode."""
 
 
 class Rendered(Struct, frozen=True):

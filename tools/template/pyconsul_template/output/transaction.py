@@ -99,6 +99,8 @@ class FileTransaction:
                     # No later rollback: other writers might have appended by then.
                     irreversible = replace(plan, rolls_back=False)
                     changes.append(Change(irreversible, target, lambda: None))
+                else:
+                    self.keep(target)
                 continue
             old = files.read_current(target)
             if old == write.content:
@@ -158,6 +160,12 @@ def _undo(target: Target, old: bytes | None) -> None:
         files.restore(target, old)
 
 
+def _size(path: Path) -> int:
+    with files.file_errors(path):
+        status = files.status_of(path)
+    return status.st_size if status else 0
+
+
 def _merge(writes: Iterable[Write]) -> list[Write]:
     """Combine the calls for each path into one write with the same result."""
     by_path: dict[Path, list[Write]] = {}
@@ -167,13 +175,16 @@ def _merge(writes: Iterable[Write]) -> list[Write]:
     for path, calls in by_path.items():
         user = group = mode = None
         parts: list[bytes] = []
+        is_appended = True
         for call in calls:
             user = user if call.user is None else call.user
             group = group if call.group is None else call.group
             mode = mode if call.mode is None else call.mode
+            if call.only_if_empty and (any(parts) or (is_appended and _size(path))):
+                continue
             if not call.is_appended:
                 parts.clear()
+                is_appended = False
             parts.append(call.content)
-        is_appended = all(call.is_appended for call in calls)
         merged.append(Write(path, user, group, mode, is_appended, b"".join(parts)))
     return merged
