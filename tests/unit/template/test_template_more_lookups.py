@@ -6,9 +6,12 @@ import pytest
 from template_fakes import FakeViews, entry
 
 from pyconsul_client.queries import Query
+from pyconsul_template.ctmpl.template import GoTemplate
 from pyconsul_template.data.extra_lookups import AllLookups
 from pyconsul_template.data.source import Source
+from pyconsul_template.errors import TemplateError
 from pyconsul_template.jinja.template import Template
+from pyconsul_template.output.recording import recording
 from pyconsul_template.settings.plans import TemplateSource
 
 
@@ -42,6 +45,37 @@ def test_certificates(views: FakeViews) -> None:
     views.answer(Query("/v1/agent/connect/ca/leaf/web"), {"CertPEM": "LEAF"})
     text = "{{ (caRoots() | first).RootCertPEM }} {{ ca_leaf('web').CertPEM }}"
     assert rendered(views, text) == b"PEM LEAF"
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        '{{(caLeaf "web").PrivateKeyPEM | writeToFile "f" "root" "0600"}}',
+        '{{writeToFile (caLeaf "web").PrivateKeyPEM "" "" "0600" "f"}}',
+        '{{(caLeaf "web").PrivateKeyPEM | toUpper | parseInt}}',
+        '{{range caLeaf "web"}}{{end}}',
+        '{{(configEntry "inline-certificate" "web").PrivateKey | parseInt}}',
+        "{{ write_to_file('f', 'root', '', ca_leaf('web').PrivateKeyPEM, 'x') }}",
+        "{{ ca_leaf('web').PrivateKeyPEM | parse_int }}",
+        "{% include ca_leaf('web').PrivateKeyPEM %}",
+    ],
+)
+def test_an_error_never_has_a_mesh_key(views: FakeViews, text: str) -> None:
+    key = "BEGIN\nSECRET\nEND"
+    views.answer(Query("/v1/agent/connect/ca/leaf/web"), {"PrivateKeyPEM": key})
+    entries = [{"Name": "web", "PrivateKey": key}]
+    views.answer(Query("/v1/config/inline-certificate"), entries)
+    language = Template if "ca_leaf" in text else GoTemplate
+    with pytest.raises(TemplateError) as caught:
+        language(TemplateSource(contents=text), Source(views)).render()
+    assert "SECRET" not in str(caught.value)
+
+
+def test_a_recording_omits_the_key_of_an_inline_certificate(views: FakeViews) -> None:
+    query = Query("/v1/config/inline-certificate")
+    views.answer(query, [{"Name": "web", "PrivateKey": "SECRET"}])
+    text = recording([Source(views).entry(query)], has_secrets=False)
+    assert ('"web"' in text, "SECRET" in text) == (True, False)
 
 
 def test_the_mesh_and_peers(views: FakeViews) -> None:

@@ -24,6 +24,9 @@ from pyconsul_template.data.records import Instance
 from pyconsul_template.data.source import as_given, instances, or_empty_list
 from pyconsul_template.data.vault_lookups import VaultLookups
 
+KIND_WITH_KEY = "inline-certificate"
+"""The kind of config entry that has a private key."""
+
 
 def _roots(data: Any) -> list[Any]:
     """Return the CA roots with the field names that consul-template uses."""
@@ -107,6 +110,7 @@ class AllLookups(VaultLookups, NomadLookups):
 
     def ca_leaf(self, service: str) -> Any:
         """Return a service's leaf certificate (``CertPEM`` and ``PrivateKeyPEM``)."""
+        self.reads_secrets = True
         if not service:
             return None
         return self._fetch(Query(f"/v1/agent/connect/ca/leaf/{service}"), or_empty_list)
@@ -199,6 +203,7 @@ class AllLookups(VaultLookups, NomadLookups):
         """Return the config entries of a kind."""
         if not kind:
             return []
+        self.reads_secrets |= kind == KIND_WITH_KEY
         return self._read_path(f"/v1/config/{kind}", or_empty_list, dc)
 
     def http_json(self, url: str, interval: str | float = "30s") -> Any:

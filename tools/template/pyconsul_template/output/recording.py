@@ -16,6 +16,7 @@ import msgspec
 from pyconsul_client.queries import Kind, Query
 from pyconsul_client.records import CatalogNode, KVPair, ServiceEntry
 from pyconsul_support.system.atomic_files import replace_file
+from pyconsul_template.data.extra_lookups import KIND_WITH_KEY
 from pyconsul_template.data.from_file import FileData, parse_data
 from pyconsul_template.data.lookups import AGENT_SELF, BadLookupError
 from pyconsul_template.data.nomad_lookups import NomadQuery
@@ -146,6 +147,8 @@ def _without_secrets(query: Query, response: Any) -> Any:
     if query.path.startswith(SCHEMES):
         # Data that needs credentials is treated as secret.
         return response if redact_url(query.path) == query.path else _redacted(response)
+    if query.path == f"/v1/config/{KIND_WITH_KEY}":
+        return [entry | {"PrivateKey": REDACTED} for entry in response or ()]
     if not isinstance(response, dict):
         return response
     fields = cast("dict[str, Any]", response)
