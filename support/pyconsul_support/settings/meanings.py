@@ -35,8 +35,3 @@ def replace(earlier: object, later: object) -> object:
 def join(earlier: list[str], later: list[str]) -> list[str]:
     """Merge two lists by keeping the items of both."""
     return [*earlier, *later]
-
-
-def replace_unless_empty(earlier: list[str], later: list[str]) -> list[str]:
-    """Merge two lists by using the later one; dropped items cause a warning."""
-    return later or earlier

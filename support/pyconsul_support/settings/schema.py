@@ -306,25 +306,22 @@ def _ignore(_message: str) -> None:
 
 
 def read(
-    paths: list[str],
-    schema: Schema,
-    arrange: Arrange = keep_raw_values,
-    warn: Callable[[str], object] = _ignore,
+    paths: list[str], schema: Schema, arrange: Arrange = keep_raw_values
 ) -> Values:
     """Read and merge configuration files and directories; later files take precedence.
 
-    Directories are walked in lexical order without following symbolic links. Raises
+    Directories are walked in lexical order, and symbolic links are followed. Raises
     SettingsError with the file, line and key of any problem.
 
     The callback ``arrange`` can normalize each file's values before they are validated
-    against ``schema``. ``warn`` gets the warnings of ``merge``.
+    against ``schema``.
     """
     merged: Values = {}
     for count, path in enumerate(expand(paths, schema, arrange)):
         if count >= MAX_FILES:
             raise SettingsError(f"more than {MAX_FILES} configuration files")
         values = load_text(read_text(path), schema, path, arrange)
-        merged = merge(merged, values, schema, warn)
+        merged = merge(merged, values, schema)
     return merged
 
 
@@ -476,18 +473,8 @@ def _line_of(text: str, key: str) -> str:
     return "" if match is None else f":{text.count(chr(10), 0, match.end()) + 1}"
 
 
-def merge(
-    left: Values,
-    right: Values,
-    schema: Schema,
-    warn: Callable[[str], object] = _ignore,
-    where: str = "",
-) -> Values:
-    """Merge two sets of values, with ``right`` taking precedence.
-
-    ``warn`` gets a message for each list that loses items, and ``where`` is the prefix
-    of the keys' paths in it.
-    """
+def merge(left: Values, right: Values, schema: Schema) -> Values:
+    """Merge two sets of values, with ``right`` taking precedence."""
     merged = left | right
     for key in filter(left.__contains__, right):
         at, earlier, later = schema[key], left[key], right[key]
@@ -495,14 +482,9 @@ def merge(
             merged[key] = [*earlier, *later]
         elif isinstance(at, Blocks):
             inner = _by_name(later, at) if isinstance(at, Named) else at.schema
-            merged[key] = merge(earlier, later, inner, warn, f"{where}{key}.")
+            merged[key] = merge(earlier, later, inner)
         elif isinstance(at, Key):
-            kept = merged[key] = at.merge(earlier, later)
-            if at.merge is meanings.replace_unless_empty and {*earlier} - {*kept}:
-                warn(
-                    f"{where}{key}: a later file or flag replaces the earlier list; "
-                    "to keep its items, repeat them in the later list"
-                )
+            merged[key] = at.merge(earlier, later)
     return merged
 
 

@@ -113,20 +113,6 @@ def test_envconsul_reads_conf_files_and_names_links():
     assert "d/b.hcl: skipped" in common.warnings_of(values)[0]
 
 
-def test_a_variable_that_overrides_a_file_is_named():
-    Path("c.hcl").write_text('consul { address = "127.0.0.1:1" token = "file-secret" }')
-
-    def warnings(flags, **environ):
-        return common.warnings_of(common.load(["c.hcl"], environ, flags, SCHEMA))
-
-    (warning,) = warnings({}, CONSUL_HTTP_TOKEN="env-secret")
-    assert "CONSUL_HTTP_TOKEN overrides consul.token" in warning
-    assert "secret" not in warning
-    assert warnings({}, CONSUL_HTTP_ADDR="127.0.0.1:2")
-    assert not warnings({}, CONSUL_HTTP_ADDR="http://127.0.0.1:1")
-    assert not warnings({"consul": {"token": "flag"}}, CONSUL_HTTP_TOKEN="env-secret")
-
-
 def test_empty_values_unused_blocks_and_other_spellings():
     Path("c.hcl").write_text("""
         Log_Level = "debug"

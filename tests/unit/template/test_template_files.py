@@ -105,7 +105,7 @@ def test_an_error_names_line_and_hint(
         load_files([str(tmp_path / name)])
 
 
-def test_flags_beat_the_environment_and_that_the_files(tmp_path: Path) -> None:
+def test_flags_override_files_and_files_the_environment(tmp_path: Path) -> None:
     path = tmp_path / "c.hcl"
     path.write_text(
         'consul { address = "file:1" token = "file" }\nlog_level = "err"\n'
@@ -118,10 +118,9 @@ def test_flags_beat_the_environment_and_that_the_files(tmp_path: Path) -> None:
         "CT_LOG": "info",
     }
     settings = settings_of(call, environ)
-    assert settings.options.url == "http://env:2"
+    assert settings.options.url == "http://file:1"
     assert settings.options.token == "flag"
-    assert settings.log_level == LEVELS["info"]
-    assert settings_of(call, {}).options.url == "http://file:1"
+    assert settings.log_level == LEVELS["err"]
 
 
 def test_a_certificate_in_the_environment_alone_is_no_tls() -> None:

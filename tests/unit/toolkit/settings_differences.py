@@ -30,8 +30,6 @@ class Difference:
     """The subject in the tool's table of differences, unless no team can notice it."""
     rule: Rule
     tools: tuple[str, ...] = BOTH
-    warning: str = ""
-    """A text that the tool must log if the rule changes a meaning."""
 
 
 @dataclass(frozen=True)
@@ -47,9 +45,9 @@ class Rejection:
 DIFFERENCES: list[Difference] = []
 
 
-def differs(keys, row, tools=BOTH, warning=""):
+def differs(keys, row, tools=BOTH):
     def add(rule: Rule) -> Rule:
-        DIFFERENCES.append(Difference(keys, rule.__doc__, row, rule, tools, warning))
+        DIFFERENCES.append(Difference(keys, rule.__doc__, row, rule, tools))
         return rule
 
     return add
@@ -63,35 +61,15 @@ def _seconds(text: str) -> float:
     return float(re.sub("s$", "", str(text)))
 
 
-_CONSUL_VARIABLES = {
-    "consul.address": ("CONSUL_HTTP_ADDR",),
-    "consul.namespace": ("CONSUL_NAMESPACE",),
-    "consul.token": ("CONSUL_TOKEN", "CONSUL_HTTP_TOKEN"),
-    "consul.token_file": ("CONSUL_TOKEN_FILE", "CONSUL_HTTP_TOKEN_FILE"),
-}
-
-
-def _variable(case: Case, key: str) -> str:
-    return next(filter(None, map(case.env.get, _CONSUL_VARIABLES[key])), "")
-
-
-@differs(r"consul\.(address|namespace|token)", "Environment variables and files")
-def variable_overrides_file(case, key, theirs):
-    """Every release has let a variable override a file."""
-    if case.in_flags(key):
-        return theirs
-    if key == "consul.token" and (path := _variable(case, "consul.token_file")):
-        return theirs if case.in_flags("consul.token_file") else FILES[path].strip()
-    return _variable(case, key) or theirs
-
-
-@differs(r"consul\.(address|namespace|token)", "Empty flag")
-def empty_flag_hides_variable(case, key, theirs):
-    """A flag overrides a variable, so `-consul-token=` selects the anonymous token."""
-    keys = (key, "consul.token_file") if key == "consul.token" else (key,)
-    if any(case.in_flags(own) == [""] and _variable(case, own) for own in keys):
-        return "http://127.0.0.1:8500" if key == "consul.address" else ""
-    return theirs
+@differs(r"consul\.(address|token)", "Empty address or token")
+def empty_value_is_not_given(case, key, theirs):
+    """`-consul-addr=$UNSET` must not replace the file's cluster with another."""
+    for own in (key, f"{key}_file"):
+        if case.in_flags(own) == [""] and any(case.in_files(own)):
+            value = case.in_files(own)[-1]
+            return value if own == key else FILES[value].strip()
+    is_empty = key == "consul.token" and case.last(key) == ""
+    return case.env.get("CONSUL_TOKEN", theirs) if is_empty else theirs
 
 
 @differs(r"consul\.token", "`-consul-token` and a file's `token_file`")
@@ -205,16 +183,6 @@ def other_http_client(case, key, theirs):
 def zero_wait_is_the_default(case, key, theirs):
     """It only sets how often an idle query is repeated, and needs a known timeout."""
     return 60 if case.last(key) == "0s" else theirs
-
-
-@differs(r".*exec\.env\.(custom|allowlist)", "Lists in two files", warning="replaces")
-def later_list_replaces(case, key, theirs):
-    """Joining the lists would give a child variables that it does not get today."""
-    for name in (key, key.replace("allowlist", "whitelist")):
-        lists = [*filter(None, (*case.in_files(name), case.in_flags(name)))]
-        if len(lists) > 1:
-            return lists[-1]
-    return theirs
 
 
 @differs(r"err_on_failed_lookup", "`err_on_failed_lookup` in two files", ("template",))

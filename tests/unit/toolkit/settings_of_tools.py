@@ -44,7 +44,6 @@ _TRANSPORT_KEYS = tuple(common.Transport.keys)
 @dataclass
 class Result:
     meanings: dict[str, Any] = field(default_factory=dict)
-    warnings: list[str] = field(default_factory=list)
     error: str = ""
 
 
@@ -135,7 +134,6 @@ def _command(m: dict[str, Any], at: str, command) -> None:
 def _template_tool(result: Result, words: list[str], environ: dict[str, str]) -> None:
     settings = settings_of(template_cli.TEMPLATE.read(words), environ)
     m, rules = result.meanings, view_rules(settings)
-    result.warnings += settings.warnings
     _common(m, settings)
     _retry(m, "consul", settings.consul.retry, rules.backoff_base, rules.backoff_cap)
     m["max_stale"], m["block_query_wait"] = rules.max_stale, rules.wait
@@ -214,7 +212,7 @@ def _envconsul(result: Result, words: list[str], environ: dict[str, str]) -> Non
         m["syslog.name"] = "" if name == "envconsul" else name
 
     with (
-        mock.patch.object(ToolLogger, "warn", staticmethod(result.warnings.append)),
+        mock.patch.object(ToolLogger, "warn"),
         mock.patch.object(ToolLogger, "to_syslog", to_syslog),
     ):
         config = CommandLine(envconsul_cli.ENVCONSUL.read(words)).config(environ)

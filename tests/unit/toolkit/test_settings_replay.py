@@ -77,8 +77,6 @@ def problems(case: Case, used: set | None = None) -> list[str]:
             before, expected = expected, difference.rule(case, key, expected)
             if expected != before:
                 used.add((case.tool, difference))
-                if difference.warning not in " ".join(result.warnings):
-                    found.append(f"{key}: no warning")
         if ours != expected:
             found.append(f"{key}: {ours!r} instead of {expected!r}")
     return found

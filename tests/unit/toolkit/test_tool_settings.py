@@ -31,8 +31,7 @@ def read(tmp_path: Path, *texts: str, suffix: str = "hcl") -> dict[str, Any]:
 
 
 def layers(file: dict[str, Any], environ: dict[str, str], *argv: str) -> dict[str, Any]:
-    env = common.environment_values(environ)
-    return common.layered(file, env, TOOL.read(argv).settings(), SCHEMA)
+    return common.layered(environ, file, TOOL.read(argv).settings(), SCHEMA)
 
 
 def test_hcl_and_json_and_toml_say_the_same(tmp_path: Path) -> None:
@@ -108,11 +107,11 @@ def test_a_bare_number_is_seconds(tmp_path: Path) -> None:
     assert read(tmp_path, "max_stale = 5")["max_stale"] == 5.0
 
 
-def test_flags_over_environment_over_file() -> None:
+def test_flags_over_file_over_environment() -> None:
     file = {"consul": {"address": "file:1", "token": "file"}, "max_stale": 9.0}
     environ = {"CONSUL_HTTP_ADDR": "env:2", "CONSUL_HTTP_TOKEN": "env"}
     found = layers(file, environ, "-consul-addr", "flag:3", "-max-stale=1s")
-    assert found["consul"] == {"address": "flag:3", "token": "env"}
+    assert found["consul"] == {"address": "flag:3", "token": "file"}
     assert found["max_stale"] == 1.0
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from math import inf
 
 import pytest
@@ -10,7 +9,7 @@ from template_settings import settings_from_dict
 
 from pyconsul_replicate import config as replicate
 from pyconsul_replicate.cli import REPLICATE
-from pyconsul_template.actions.commands import server_environment
+from pyconsul_template.actions.environment import server_environment
 from pyconsul_template.cli import TEMPLATE
 from pyconsul_template.settings.flags import settings_of
 from pyconsul_toolkit.watches.plans import read_plans
@@ -107,16 +106,6 @@ def test_zeros_of_an_http_handler_in_a_file_are_its_defaults():
     assert (plan.http.timeout, plan.http.method) == (10, "POST")
 
 
-@pytest.mark.parametrize(
-    ("later", "is_warned"), [('["B=2"]', True), ('["A=s3cret", "B=2"]', False)]
-)
-def test_only_a_list_that_loses_items_causes_a_warning(tmp_path, later, is_warned):
-    texts = [f"exec {{ env {{ custom = {own} }} }}" for own in ('["A=s3cret"]', later)]
-    warnings = " ".join(template_tool(tmp_path, *texts).warnings)
-    assert ("exec.env.custom: a later file" in warnings) == is_warned
-    assert "s3cret" not in warnings
-
-
 def test_named_children_and_inline_configuration_join_their_denylists(tmp_path):
     block = 'exec "web" { command = "app" env { denylist = ["%s"] } }'
     settings = template_tool(tmp_path, block % "A", CT_LOCAL_CONFIG=block % "B")
@@ -147,36 +136,6 @@ def test_a_command_gets_the_address_as_it_was_given_unless_it_has_tls(
 ):
     settings = template_tool(tmp_path, f'consul {{ address = "{address}" }}', **environ)
     assert server_environment(settings)["CONSUL_HTTP_ADDR"] == exported
-
-
-def tokens_of(settings):
-    environment = server_environment(settings)
-    return {name: text for name, text in environment.items() if "TOKEN" in name}
-
-
-def test_a_command_gets_no_secret_from_a_token_file_that_it_inherits(
-    tmp_path, monkeypatch
-):
-    def inherited(path):
-        monkeypatch.setenv("CONSUL_HTTP_TOKEN_FILE", path)
-        return tokens_of(template_tool(tmp_path, CONSUL_HTTP_TOKEN_FILE=path))
-
-    (tmp_path / ".token").write_text("s3cret")
-    assert inherited(str(tmp_path / ".token")) == {}
-    reader, writer = os.pipe()
-    with open(reader):
-        with open(writer, "w") as pipe:
-            pipe.write("piped")
-        assert inherited(f"/dev/fd/{reader}") == {"CONSUL_HTTP_TOKEN": "piped"}
-
-
-def test_a_token_file_from_a_flag_cannot_override_a_commands_own_token(tmp_path):
-    """Consul's clients prefer CONSUL_HTTP_TOKEN_FILE even to their -token flag."""
-    (path := tmp_path / ".token").write_text("first")
-    settings = template_tool(tmp_path, flags=[f"-consul-token-file={path}"])
-    assert tokens_of(settings) == {"CONSUL_HTTP_TOKEN": "first"}
-    path.write_text("rotated")
-    assert tokens_of(settings) == {"CONSUL_HTTP_TOKEN": "rotated"}
 
 
 @pytest.mark.parametrize(

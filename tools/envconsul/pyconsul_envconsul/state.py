@@ -12,7 +12,7 @@ from pyconsul_client.advice import OmissionWarnings
 from pyconsul_client.errors import reason_of
 from pyconsul_support.runtime.exits import ToolError
 from pyconsul_support.runtime.notify import NAMES, Notifier
-from pyconsul_toolkit.environ import inherited_environment
+from pyconsul_toolkit.environ import inherited_environment, with_variables
 from pyconsul_toolkit.supervised_child import ChildProcess, Program
 
 from .dropped_names import dropped_names, without_shell
@@ -284,7 +284,7 @@ class State:
         exported = self.config.vault.exported.items()
         vault = {encoded(name): encoded(value) for name, value in exported}
         base = {} if self.config.pristine else self.parent | vault
-        return filtered(base | variables, self.config.filter)
+        return filtered(with_variables(base, variables), self.config.filter)
 
     # The cache
 

@@ -28,7 +28,7 @@ from pyconsul_support.settings.schema import (
     one_of,
     text,
 )
-from pyconsul_toolkit import common
+from pyconsul_toolkit import common, precedence
 from pyconsul_toolkit.commandline import STATUS_FORMAT, setting_flags
 from pyconsul_toolkit.vault_settings import VaultKeys, VaultSettings, vault_settings
 
@@ -363,7 +363,7 @@ def load(call: ToolArguments, environ: Mapping[str, str]) -> Config:
     if config.once and rules.delete_after and not compare_only:
         raise SettingsError("delete_after: cannot be used with -once")
     config.values, config.pairs, config.rules = values, pairs, rules
-    config.destinations = _destinations(values, push=config.push)
+    config.destinations = _destinations(values, environ, push=config.push)
     config.election = None if compare_only else election
     config.job = JobSettings(
         status_dir=config.status_dir,
@@ -387,6 +387,8 @@ def _flag_values(call: ToolArguments) -> Values:
     for name, (path, key) in _LISTS.items():
         if name in call.given:
             values[path] = [{key: word} for word in call.many(name)]
+    if destinations := values.pop("destination", None):
+        values["destination"] = [block for block in destinations if block["address"]]
     if "no-delete" in call.given:
         values["delete"] = not call.switch("no-delete")
     return values
@@ -469,7 +471,7 @@ def _check_push(values: Values, addressed: bool) -> None:
     blocks = values.get("destination", [])
     if addressed:
         raise SettingsError("push: the source is the agent of consul {}, not source {}")
-    if not blocks or any(not ({"address", "datacenter"} & {*b}) for b in blocks):
+    if not blocks or not all(b.get("address") or b.get("datacenter") for b in blocks):
         raise SettingsError("push: each destination needs an address or a datacenter")
 
 
@@ -485,7 +487,9 @@ def _election(given: Keys, pairs: list[PrefixMapping]) -> Election | None:
     return Election(key=key, ttl=leader.ttl, retries=retries)
 
 
-def _destinations(values: Values, *, push: bool) -> list[Side]:
+def _destinations(
+    values: common.LoadedValues, environ: Mapping[str, str], *, push: bool
+) -> list[Side]:
     blocks = values.get("destination", [])
     if not blocks:
         return [Side(common.connection(values))]
@@ -493,11 +497,20 @@ def _destinations(values: Values, *, push: bool) -> list[Side]:
     consul = values.get("consul", {})
     for block in blocks:
         where = {key: value for key, value in block.items() if key != "datacenter"}
+        where = schema.without_unset(where, common.Consul.keys)
         if "address" not in where or (len(blocks) == 1 and not push):
             # Inherit the ``consul`` settings for the same agent or a sole destination.
-            inherited = dict(consul)
+            own = {"consul": where}
+            kept = precedence.without_overridden({"consul": consul}, own)
+            inherited = kept.get("consul", {})
+            if block not in values.flags.get("destination", ()):
+                values.warnings += tuple(
+                    common.override_warning(key.replace("consul", "destination"), name)
+                    for name, key in common.overriding_keys(environ, own).items()
+                    if name not in values.overridden
+                )
             if where.keys() & {"token", "token_file", *_LOGINS}:
-                inherited = {k: v for k, v in consul.items() if k not in _LOGINS}
+                inherited = {k: v for k, v in inherited.items() if k not in _LOGINS}
             where = schema.merge(inherited, where, common.Consul.keys)
         names = _DESTINATION if "address" in block else TOOL_SETTINGS
         login_block = "destination" if block.keys() & _LOGINS else "consul"

@@ -28,7 +28,7 @@ from pyconsul_support.runtime.daemon import Daemon, background
 from pyconsul_support.runtime.exits import BAD_CONFIG, FAILED, OK, STOPPED, ToolError
 from pyconsul_support.runtime.lifecycle import PidFileError
 from pyconsul_support.system.file_watcher import WatchedFiles
-from pyconsul_template.actions.commands import server_environment
+from pyconsul_template.actions.environment import server_environment
 from pyconsul_template.actions.rolling import RollingReloader
 from pyconsul_template.data.connection import Connection, connection_key
 from pyconsul_template.data.providers import Providers

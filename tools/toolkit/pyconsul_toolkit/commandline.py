@@ -153,8 +153,8 @@ class ToolArguments(Flags):
             if isinstance(flag, SettingFlag) and flag.label in self.given:
                 read = self.many if flag.repeatable else self.value
                 schema.put(values, flag.path, read(flag.label))
-        if "consul-auth" in self.given:
-            schema.put(values, "consul.auth", basic_auth(self.text("consul-auth")))
+        if auth := self.text("consul-auth"):
+            schema.put(values, "consul.auth", basic_auth(auth))
         return values
 
 

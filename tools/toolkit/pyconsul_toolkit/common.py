@@ -1,7 +1,7 @@
 """The configuration blocks that all companion tools share.
 
 They cover the agent connection, retries, logging and the child process. In increasing
-order of precedence, settings come from defaults, files, the environment and flags.
+order of precedence, settings come from defaults, the environment, files and flags.
 Names and defaults match consul-template and envconsul. The ``vault`` block is in
 ``vault_settings``.
 """
@@ -9,7 +9,7 @@ Names and defaults match consul-template and envconsul. The ``vault`` block is i
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
 from pyconsul_client.advice import TOOL_SETTINGS, advice_for
@@ -31,7 +31,6 @@ from pyconsul_support.settings.meanings import (
     NO_LIMIT,
     UNSET,
     join,
-    replace_unless_empty,
 )
 from pyconsul_support.settings.schema import (
     Block,
@@ -56,6 +55,7 @@ from pyconsul_support.settings.values import (
     tool_reload_signal,
 )
 
+from . import precedence
 from .environ import EnvironmentFilter
 from .wait_setting import merge_waits, read_wait
 
@@ -170,7 +170,7 @@ class Transport(Block):
     tls_handshake_timeout = maybe(duration, "Ignored; accepted for compatibility.")
 
 
-class Auth(Block):
+class Auth(Block, empty=UNSET):
     """The ``consul { auth }`` block: HTTP basic authentication."""
 
     enabled = field(boolean, True)
@@ -192,7 +192,7 @@ class Login(Block):
     meta = field(string_map, {}, "Metadata for the token's description.", flag="")
 
 
-class Consul(Block):
+class Consul(Block, empty=UNSET):
     """The ``consul`` block: the agent's address and connection settings."""
 
     address = field(
@@ -231,20 +231,18 @@ class Environment(Block):
         [],
         "Variable to set, as NAME=VALUE. It overrides all other variables.",
         secrecy=Secrecy.SECRET,
-        merge=replace_unless_empty,
+        merge=join,
     )
     allowlist = field(
         strings,
         [],
         "Pattern of variable names to pass to the child.",
-        merge=replace_unless_empty,
+        merge=join,
     )
     denylist = field(
         strings, [], "Pattern of variable names to withhold from the child.", merge=join
     )
-    whitelist = field(
-        strings, [], "Old name of allowlist.", flag="", merge=replace_unless_empty
-    )
+    whitelist = field(strings, [], "Old name of allowlist.", flag="", merge=join)
     blacklist = field(strings, [], "Old name of denylist.", flag="", merge=join)
 
     def filter(self) -> EnvironmentFilter:
@@ -371,7 +369,7 @@ _VARIABLES = {
     "consul.ssl.enabled": ("CONSUL_HTTP_SSL",),
     "consul.ssl.verify": ("CONSUL_HTTP_SSL_VERIFY",),
 }
-_TOKEN_KEYS = ("consul.token", "consul.token_file")
+_CONNECTION_VARIABLES = {"CONSUL_HTTP_AUTH"}.union(*_VARIABLES.values())
 _LOG_LEVEL = ("CT_LOG", "CONSUL_TEMPLATE_LOG", "CONSUL_TEMPLATE_LOG_LEVEL")
 
 
@@ -397,6 +395,8 @@ class LoadedValues(dict[str, "Any"]):
     warnings: tuple[str, ...] = ()
     flags: Values = {}  # noqa: RUF012 - replaced for each instance
     """The values that the flags have set."""
+    overridden: frozenset[str] = frozenset()
+    """The variables whose setting a file or a flag has given another value."""
 
 
 def warnings_of(values: Values) -> tuple[str, ...]:
@@ -409,6 +409,11 @@ def flags_of(values: Values) -> Values:
     return values.flags if isinstance(values, LoadedValues) else {}
 
 
+def overridden_variables(values: Values) -> frozenset[str]:
+    """Return the names of the variables that these configuration values override."""
+    return values.overridden if isinstance(values, LoadedValues) else frozenset()
+
+
 def load(
     files: list[str],
     environ: Mapping[str, str],
@@ -416,7 +421,7 @@ def load(
     keys: Schema,
     arrange: Arrange = schema.keep_raw_values,
 ) -> LoadedValues:
-    """Load and merge the configuration from files, the environment and flags.
+    """Load and merge the configuration from the environment, files and flags.
 
     Raises SettingsError if the configuration is invalid.
 
@@ -425,81 +430,78 @@ def load(
     """
     warnings: list[str] = []
     files = schema.expand(files, keys, arrange, warnings.append)
-    from_files = schema.read(files, keys, arrange, warnings.append)
+    from_files = schema.read(files, keys, arrange)
     if local := environ.get(LOCAL_CONFIG):
         own = schema.load_text(local, keys, LOCAL_CONFIG, arrange)
-        from_files = schema.merge(from_files, own, keys, warnings.append)
+        from_files = schema.merge(from_files, own, keys)
+    values = layered(environ, from_files, flags, keys)
+    values.warnings = tuple(dict.fromkeys((*warnings, *values.warnings)))
+    return values
+
+
+def layered(
+    environ: Mapping[str, str], file: Values, flags: Values, keys: Schema
+) -> LoadedValues:
+    """Merge the settings of the environment, files and flags, in that order.
+
+    Raises SettingsError for an invalid variable.
+    """
     try:
         variables = environment_values(environ)
     except ValueError as error:
         raise SettingsError(str(error)) from error
-    warnings += _overridden(from_files, environ, flags)
-    values = LoadedValues(layered(from_files, variables, flags, keys, warnings.append))
-    values.warnings, values.flags = tuple(dict.fromkeys(warnings)), flags
+    given = _configured(file, flags, keys)
+    kept = precedence.without_overridden(variables, given)
+    values = LoadedValues(schema.merge(kept, given, keys))
+    overridden = overriding_keys(environ, given)
+    values.flags, values.overridden = flags, frozenset(overridden)
+    if precedence.overriding_key("log_level", variables, given):
+        overridden |= dict.fromkeys(filter(environ.get, _LOG_LEVEL), "log_level")
+    values.warnings = tuple(
+        override_warning(key, name)
+        for name, key in overridden.items()
+        if schema.get(flags, key, "") == ""
+    )
     return values
 
 
-def _overridden(file: Values, environ: Mapping[str, str], flags: Values) -> list[str]:
-    """Return a warning for each environment variable that overrides a file's setting.
-
-    Users might not expect that, because in HashiCorp's tools the file takes precedence.
-    The warnings omit the values, which can be secret.
-    """
-    warnings: list[str] = []
-    for name in sorted(environ):
-        if not name.startswith("CONSUL_") or name in _LOG_LEVEL:
-            continue
-        given = environment_values({name: environ[name]}).get("consul", {})
-        for path, value in _leaves(given, "consul"):
-            rivals = _TOKEN_KEYS if path in _TOKEN_KEYS else (path,)
-            if any(schema.get(flags, key) is not None for key in rivals):
-                continue
-            for key in rivals:
-                own = schema.get(file, key, "")
-                if own != "" and _comparable(own) != _comparable(value):
-                    warnings.append(
-                        f"{name} overrides {key} in the configuration file; "
-                        "unset the variable to use the file's value"
-                    )
-    return warnings
-
-
-def _leaves(values: Values, where: str) -> Iterator[tuple[str, Any]]:
-    for key, value in values.items():
-        inner: Any = value
-        if isinstance(value, dict):
-            yield from _leaves(inner, f"{where}.{key}")
-        else:
-            yield f"{where}.{key}", value
-
-
-def _comparable(value: object) -> str:
-    return str(value).removeprefix("http://")
-
-
-def layered(
-    file: Values,
-    environ: Values,
-    flags: Values,
-    keys: Schema,
-    warn: Callable[[str], object] = lambda _: None,
-) -> Values:
-    """Merge the configuration values from files, the environment and flags.
-
-    Flags override the environment, and the environment overrides files.
-    """
+def _configured(file: Values, flags: Values, keys: Schema) -> Values:
+    """Merge files and flags, without the empty values that would hide a variable."""
     blocks = [schema.get(layer, "consul.ssl", {}) for layer in (file, flags)]
     given = Tls(blocks[0] | blocks[1]).given
     for tls in blocks:
         if given.intersection(tls):
             tls.setdefault("enabled", True)
-    merged: Values = {}
-    for layer in (file, environ, flags):
-        consul = layer.get("consul", {})
-        if "token" in consul and "token_file" not in consul:
-            merged.get("consul", {}).pop("token_file", None)
-        merged = schema.merge(merged, layer, keys, warn)
+    # The flag "-consul-addr=$UNSET" must not replace a file's cluster with another.
+    consul = {k: v for k, v in flags.get("consul", {}).items() if v != ""}
+    merged = schema.merge(file, flags | {"consul": consul}, keys)
+    if "token" in consul and "token_file" not in consul:
+        merged["consul"].pop("token_file", None)
+    if consul := schema.without_unset(merged.pop("consul"), Consul.keys):
+        merged["consul"] = consul
     return merged
+
+
+def overriding_keys(environ: Mapping[str, str], given: Values) -> dict[str, str]:
+    """Map each ``CONSUL_*`` variable to the key of ``given`` that overrides it."""
+    found: dict[str, str] = {}
+    own = {k: v for k, v in environ.items() if k in _CONNECTION_VARIABLES and v}
+    for name, value in sorted(own.items()):
+        alone = environment_values({name: value})
+        # Of two names for one key, the unused one can also reach a command.
+        lower = schema.merge(environment_values(own), alone, Common.keys)
+        for path in precedence.paths_in(alone):
+            if key := precedence.overriding_key(path, lower, given):
+                found.setdefault(name, key)
+    return found
+
+
+def override_warning(key: str, variable: str) -> str:
+    """Return the warning that a file overrides a variable; it shows neither value."""
+    return (
+        f"using {key} from the configuration file instead of {variable}; to use the "
+        "variable, remove the key or pass a flag"
+    )
 
 
 def connection(

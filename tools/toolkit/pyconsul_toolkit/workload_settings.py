@@ -24,6 +24,7 @@ from pyconsul_support.settings.schema import (
 )
 from pyconsul_support.settings.values import string_map
 
+from . import common
 from .vault_settings import VaultKeys, vault_settings
 
 if TYPE_CHECKING:
@@ -217,6 +218,7 @@ class WorkloadSettings(VaultKeys, group="Command Options"):
     def __init__(self, values: Values, environ: Mapping[str, str]) -> None:
         super().__init__(values)
         self.vault = vault_settings(values, environ)
+        self.overridden_variables = common.overridden_variables(values)
         self.coordination: tuple[object, ...] = (
             values.get("rollout"),
             values.get("register"),

@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-import os
 from collections.abc import Mapping
 
 from pyconsul_client.process import start_failure
@@ -23,6 +22,7 @@ from pyconsul_template.errors import CommandError
 from pyconsul_template.settings.plans import RELOAD, RESTART, ChildPlan
 from pyconsul_toolkit.agent_link import wait_for
 from pyconsul_toolkit.child_watchdog import keep_watchdog
+from pyconsul_toolkit.environ import with_variables
 from pyconsul_toolkit.supervised_child import ChildProcess, Program
 from pyconsul_toolkit.supervisor import Supervisor
 from pyconsul_toolkit.supervisor_rules import ChildRules
@@ -33,10 +33,10 @@ log = logging.getLogger("pyconsul_template")
 class Child(Supervisor):
     """The child process that the template tool supervises in exec mode."""
 
-    def __init__(self, plan: ChildPlan, consul: Mapping[str, str]) -> None:
+    def __init__(self, plan: ChildPlan, environment: Mapping[str, str]) -> None:
         """Prepare the child without starting it.
 
-        ``consul`` holds the environment variables that point the child to the agent.
+        ``environment`` holds the variables to which the child's filter applies.
         """
         self.plan = plan
         rules = ChildRules(
@@ -49,8 +49,8 @@ class Child(Supervisor):
         )
         super().__init__(self._open, rules, log.info, log.error)
         self.on_slow_stop = log.warning
-        self._consul = consul
-        self._configured = plan.command.environment({**os.environ, **consul})
+        self._environment = environment
+        self._configured = plan.command.environment(environment)
         self._variables: dict[str, str] = {}
         self._must_reload = asyncio.Event()
 
@@ -86,7 +86,8 @@ class Child(Supervisor):
         )
         # In a terminal's foreground, the child must stay in our process group.
         group = not processes.is_in_foreground()
-        argv, env = program.argv_for(group=group), self._configured | self._variables
+        argv = program.argv_for(group=group)
+        env = with_variables(self._configured, self._variables)
         try:
             process = processes.popen(argv, env=env, group=group)
         except (OSError, ValueError) as error:
@@ -128,7 +129,8 @@ class Child(Supervisor):
             if self.on_reload is not None and self.pid:
                 await self.on_reload(command.text, self.pid)
             try:
-                await run_command(command, {**self._consul, "CHILD_PID": str(self.pid)})
+                pid = {"CHILD_PID": str(self.pid)}
+                await run_command(command, {**self._environment, **pid})
             except CommandError as error:
                 failures += 1
                 if not self._must_reload.is_set():

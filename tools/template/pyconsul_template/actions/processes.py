@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import logging
 import math
-import os
 from collections.abc import Mapping
 
 from pyconsul_support.platform.signals import name_of
@@ -23,13 +22,13 @@ log = logging.getLogger("pyconsul_template")
 
 
 async def run_command(command: Command, environment: Mapping[str, str]) -> None:
-    """Run a command with the additional environment variables ``environment``.
+    """Run a command with the variables of ``environment`` that pass its filter.
 
     Raises ``CommandError`` if the command cannot start, fails or exceeds its timeout.
     """
     from pyconsul_client.process import Child, StartError
 
-    whole = command.environment({**os.environ, **socket_variable(), **environment})
+    whole = command.environment({**environment, **socket_variable()})
     try:
         child = Child(command.argv, env=whole, pristine=True)
     except StartError as error:
