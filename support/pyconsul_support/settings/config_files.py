@@ -3,42 +3,46 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Callable, Iterable, Iterator
 
 SUFFIXES = (".hcl", ".json", ".toml", ".yaml", ".yml")
-"""Extensions of the files that are always read from a configuration directory.
+"""Extensions of the files that must be valid if they are in a directory.
 
-Such a file must be valid. A file that is named explicitly can have any extension.
+A file with any other extension is read only if it is valid, unlike a ``README``.
 """
-LIKELY_SUFFIXES = ("", ".conf", ".cfg", ".config")
-"""Extensions of the files that are read from a directory only if they are valid.
-
-An invalid file with such an extension, for example a ``README``, is skipped.
-"""
-_BACKUPS = ("~", "#", ".bak", ".swp", ".tmp")
+_BACKUP = (
+    r"(?i)([~#]|\.(hcl|json|toml|ya?ml|conf|cfg)\.\d[\d._:T-]*"
+    r"|\.(bak|backup|old|orig|save|sw[op]|tmp|rpm(new|orig|save)|(dpkg|ucf)-\w+)"
+    r"[\d._:-]*)$"
+)
+"""Matches the copies that editors, package managers and operators leave behind."""
 
 
 def walk(directory: str) -> Iterator[str]:
     """Yield the files below a directory in lexical order, except for backups."""
-    for parent, below, names in os.walk(directory):
-        below.sort()
+    visited = {os.path.realpath(directory)}
+    for parent, below, names in os.walk(directory, followlinks=True):
+        for name in sorted(below):
+            below.remove(name)
+            target = os.path.realpath(os.path.join(parent, name))
+            # A Kubernetes volume links to its files in "..data", beside old versions.
+            if not (name.startswith("..") or target in visited):
+                visited.add(target)
+                below.append(name)
         for name in sorted(names):
-            if not name.endswith(_BACKUPS):
+            if not re.search(_BACKUP, name):
                 yield os.path.join(parent, name)
 
 
-def is_regular(path: str) -> bool:
-    """Return whether a path has a configuration extension and is not a symlink."""
-    return path.lower().endswith(SUFFIXES) and not os.path.islink(path)
+def must_be_valid(path: str) -> bool:
+    """Return whether a path has a configuration extension and is no editor's lock."""
+    is_lock = is_hidden(path) and os.path.islink(path)
+    return path.lower().endswith(SUFFIXES) and not is_lock
 
 
-def is_likely(path: str) -> bool:
-    """Return whether a file's name suggests that it holds configuration."""
-    suffix = os.path.splitext(path)[1].lower()
-    return suffix in (*SUFFIXES, *LIKELY_SUFFIXES) and not _is_hidden(path)
-
-
-def _is_hidden(path: str) -> bool:
+def is_hidden(path: str) -> bool:
+    """Return whether a file's name begins with a dot."""
     return os.path.basename(path).startswith(".")
 
 
@@ -50,29 +54,23 @@ def select(
 ) -> list[str]:
     """Choose which of the files ``found`` in a configuration directory to read.
 
-    A file is always chosen if ``is_required(path)`` is true. Any other file must have a
-    likely name, such as ``app.conf``, and ``is_valid(path)`` must be true. ``warn`` is
-    called with a message for each skipped file, except for hidden files and duplicates.
+    A file is chosen if ``is_required(path)`` is true, or if it is not hidden and
+    ``is_valid(path)`` is true. A file with several names is chosen once. ``warn`` is
+    called with a message for each invalid file.
     """
-    paths = list(found)
-    # A Kubernetes volume has each file twice: in a hidden directory, and as a link.
-    seen = {os.path.realpath(path) for path in paths if is_required(path)}
-    chosen: list[str] = []
-    for path in paths:
-        target = os.path.realpath(path)
-        if is_required(path):
-            chosen.append(path)
-        elif target in seen or _is_hidden(path):
+    chosen: dict[str, str] = {}
+    for path in found:
+        if (target := os.path.realpath(path)) in chosen:
             continue
-        elif os.path.islink(path):
-            warn(f"{path}: skipped, because it is a link; pass it with -config")
-        elif not is_likely(path):
-            warn(f"{path}: skipped, because of its extension; pass it with -config")
+        if is_required(path):
+            chosen[target] = path
+        elif is_hidden(path):
+            continue
         elif os.path.isfile(path) and is_valid(path):
-            chosen.append(path)
+            chosen[target] = path
         else:
             warn(
                 f"{path}: skipped, because it is not valid configuration; "
                 "pass it with -config to see the error"
             )
-    return chosen
+    return list(chosen.values())

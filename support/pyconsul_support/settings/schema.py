@@ -554,7 +554,7 @@ def expand(
     warn: Callable[[str], object] = _ignore,
     *,
     walk: Callable[[str], Iterable[str]] = config_files.walk,
-    is_required: Callable[[str], bool] = config_files.is_regular,
+    is_required: Callable[[str], bool] = config_files.must_be_valid,
 ) -> list[str]:
     """Return ``paths`` with each directory replaced by its configuration files.
 

@@ -12,6 +12,7 @@ from pyconsul_client.errors import ApiError, ends_single_read
 from pyconsul_envconsul.cli import ENVCONSUL
 from pyconsul_envconsul.config import SCHEMA, CommandLine
 from pyconsul_envconsul.naming import Format, FormatError
+from pyconsul_support.errors import SettingsError
 from pyconsul_support.runtime.logger import LEVELS
 from pyconsul_template import cli
 from pyconsul_template.data.source import NoData, Source
@@ -84,33 +85,58 @@ def test_check_names_the_language_and_unreached_functions(text, language, capsys
     assert "a.template:2: sprig_getHostByName" in errors
 
 
-def test_no_file_of_a_directory_is_skipped_silently():
+def test_each_valid_file_of_a_directory_is_read_except_for_backups():
     os.mkdir("d")
-    for name in ("a.hcl", "b", "c.config", "d.hcl.off", "e.hcl~"):
+    read = ["a.hcl", "b", "c.config", "d.prod", "e.old.hcl"]
+    backups = [
+        "~",
+        ".bak",
+        ".bak-20260101",
+        ".orig",
+        ".dpkg-old",
+        ".rpmsave",
+        ".2026-01-01",
+    ]
+    for name in (*read, *(f"a.hcl{suffix}" for suffix in backups)):
         Path("d", name).write_text(
             f'template {{ contents = "" destination = "{name}" }}'
         )
     Path("d/README").write_text("Put files here.")
+    Path("d/f.ctmpl").write_text('{{ key "a" }}')
+    Path("d/g.png").write_bytes(bytes(range(256)))
     settings = template_settings("-config=d")
-    assert [p.target.path.name for p in settings.templates] == [
-        "a.hcl",
-        "b",
-        "c.config",
-    ]
-    assert [w.partition(":")[0] for w in settings.warnings] == [
-        "d/README",
-        "d/d.hcl.off",
-    ]
+    assert [p.target.path.name for p in settings.templates] == read
+    skipped = [w.partition(":")[0] for w in settings.warnings]
+    assert skipped == ["d/README", "d/f.ctmpl", "d/g.png"]
 
 
-def test_envconsul_reads_conf_files_and_names_links():
-    os.mkdir("d")
-    Path("d/a.conf").write_text("upcase = true")
-    Path("other.hcl").write_text("sanitize = true")
-    os.symlink("../other.hcl", "d/b.hcl")
+def test_envconsul_follows_links_and_adds_up_their_lists():
+    for path in ("d/a.conf", "other.hcl", "shared/c.hcl"):
+        Path(path).parent.mkdir(exist_ok=True)
+        lists = f'custom = ["{path}=1"] allowlist = ["{path}"]'
+        Path(path).write_text(f"exec {{ env {{ {lists} }} }}")
+    links = {"b.hcl": "../other.hcl", "c": "../shared", "loop": ".", ".#a.hcl": "lock"}
+    for name, target in links.items():
+        os.symlink(target, f"d/{name}")
     values = common.load(["d"], {}, {}, SCHEMA)
-    assert values == {"upcase": True}
-    assert "d/b.hcl: skipped" in common.warnings_of(values)[0]
+    paths = ["d/a.conf", "other.hcl", "shared/c.hcl"]
+    custom = [f"{path}=1" for path in paths]
+    assert values == {"exec": {"env": {"custom": custom, "allowlist": paths}}}
+    assert not common.warnings_of(values)
+    os.remove("other.hcl")
+    with pytest.raises(SettingsError, match=r"d/b\.hcl"):
+        common.load(["d"], {}, {}, SCHEMA)
+
+
+def test_each_file_of_a_kubernetes_volume_is_read_once():
+    for version in ("..1", "..2"):
+        os.makedirs(f"d/{version}")
+        for name in ("a.hcl", "b.conf"):
+            Path("d", version, name).write_text(f'prefix {{ path = "{version}" }}')
+    os.symlink("..2", "d/..data")
+    for name in ("a.hcl", "b.conf"):
+        os.symlink(f"..data/{name}", f"d/{name}")
+    assert common.load(["d"], {}, {}, SCHEMA) == {"prefix": [{"path": "..2"}] * 2}
 
 
 def test_empty_values_unused_blocks_and_other_spellings():

@@ -39,9 +39,7 @@ def all_files(
     A directory is expanded to the configuration files in it. Raises ``ConfigError`` if
     a file cannot be accessed.
     """
-    files = schema.expand(
-        paths, KEYS, normalize_values, warn, walk=_walk, is_required=_is_required
-    )
+    files = _selected(paths, warn)
     for file in files:
         try:
             os.stat(file)
@@ -53,12 +51,17 @@ def all_files(
 def config_files(path: Path) -> list[Path]:
     """Return the configuration files to watch for one ``-config`` path.
 
-    For a file, this is the path itself. For a directory, it is every file in it that
-    looks like a configuration file.
+    For a file, this is the path itself. For a directory, it is the files that are read.
     """
     if file_types.is_dir(path):
-        return [Path(file) for file in _walk(str(path)) if directories.is_likely(file)]
+        return [Path(file) for file in _selected([str(path)], lambda _: None)]
     return [path]
+
+
+def _selected(paths: Sequence[str], warn: Callable[[str], object]) -> list[str]:
+    return schema.expand(
+        paths, KEYS, normalize_values, warn, walk=_walk, is_required=_is_required
+    )
 
 
 def _walk(directory: str) -> list[str]:
@@ -66,7 +69,7 @@ def _walk(directory: str) -> list[str]:
 
 
 def _is_required(path: str) -> bool:
-    return path.lower().endswith(SUFFIXES) and directories.is_likely(path)
+    return path.lower().endswith(SUFFIXES) and not directories.is_hidden(path)
 
 
 def normalize_values(
