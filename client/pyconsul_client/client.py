@@ -78,10 +78,6 @@ class Client:
         environ: Mapping[str, str] | None = None,
     ) -> None:
         if options is None:
-            environ = os.environ if environ is None else environ
-            if token:
-                # A token file would otherwise override the argument.
-                environ = {**environ, "CONSUL_HTTP_TOKEN_FILE": ""}
             options = resolve(
                 environ,
                 address=address,

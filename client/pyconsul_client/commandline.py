@@ -226,8 +226,8 @@ CLIENT_FLAGS = (
     ),
     Flag(
         "token",
-        "ACL token to use in the request. Can also be set with CONSUL_HTTP_TOKEN. By "
-        "default, the agent's default token is used.",
+        "ACL token to use in the request. Overrides CONSUL_HTTP_TOKEN and "
+        "CONSUL_HTTP_TOKEN_FILE. By default, the agent's default token is used.",
         group=HTTP_GROUP,
     ),
     Flag(

@@ -302,7 +302,8 @@ def resolve(
     options.verify = _env_bool(env, "CONSUL_HTTP_SSL_VERIFY", default=True)
     _set_address(options, address or env.get("CONSUL_HTTP_ADDR") or DEFAULT_ADDRESS)
     options.token = token or env.get("CONSUL_HTTP_TOKEN", "")
-    path = token_file or env.get("CONSUL_HTTP_TOKEN_FILE", "")
+    # A given token overrides both variables (observed: Consul 2.1).
+    path = token_file or ("" if token else env.get("CONSUL_HTTP_TOKEN_FILE", ""))
     if path:
         file_token = _read_token(path)
         if token_file and not file_token and options.token:
