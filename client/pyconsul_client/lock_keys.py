@@ -76,8 +76,8 @@ class Claim(Protocol):
         """
         ...
 
-    async def release(self, session: str) -> None:
-        """Release the lock; do nothing if the session does not hold it."""
+    async def release(self, session: str) -> bool:
+        """Release the lock, and return whether the session held it."""
         ...
 
     async def remove(self) -> bool:
@@ -139,9 +139,11 @@ class Mutex:
         pair = result.value
         return pair is not None and pair.session == session, result.index
 
-    async def release(self, session: str) -> None:
-        """Release the session's lock on the key."""
-        await self._kv.put(self._key, self._value, flags=LOCK_FLAGS, release=session)
+    async def release(self, session: str) -> bool:
+        """Release the key, and return whether the session held it."""
+        return await self._kv.put(
+            self._key, self._value, flags=LOCK_FLAGS, release=session
+        )
 
     async def remove(self) -> bool:
         """Delete the key unless a session holds it; return whether it is now absent."""
@@ -229,16 +231,17 @@ class Semaphore:
         contest = await self._read(index, wait)
         return session in contest.holders, contest.index
 
-    async def release(self, session: str) -> None:
-        """Release the session's semaphore slot and delete ``<prefix>/<session>``."""
+    async def release(self, session: str) -> bool:
+        """Free the session's slot and key, and return whether it held the slot."""
         while True:
             contest = await self._read(0, 0.0)
-            if session not in contest.holders:
+            if not (was_held := session in contest.holders):
                 break
             left = {other: True for other in contest.holders if other != session}
             if await self._write(left, contest.version):
                 break
         await self._kv.delete(self._prefix + session)
+        return was_held
 
     async def remove(self) -> bool:
         """Delete the lock key unless a slot is held; return whether it is gone."""

@@ -414,27 +414,30 @@ class Lock:
                 group.start_soon(run, part)
         return reason
 
-    async def release(self) -> None:
-        """Release the lock; do nothing if it is no longer held.
+    async def release(self) -> bool:
+        """Release the lock; return ``False`` if the session no longer held it.
 
         A holder retries a failed request for 20 seconds, and then raises its error.
         """
         await self._wait_for_jobs()
-        await self._release(RELEASE_S)
+        return await self._release(RELEASE_S)
 
-    async def _release(self, retry_s: float) -> None:
+    async def _release(self, retry_s: float) -> bool:
         deadline = anyio.current_time() + (retry_s if self._is_claimed else 0.0)
         self._held = self._is_claimed = False
+        is_retry = False  # A request without a response might have released the lock.
         while self.session:
             try:
                 with anyio.move_on_after(CLEANUP_S):
-                    return await self._claim.release(self.session)
+                    return await self._claim.release(self.session) or is_retry
                 raise TransportError(_NO_RESPONSE)
             except ClientError as error:
                 left = deadline - anyio.current_time()
                 if left <= 0 or not (error.retryable or is_denied(error)):
                     raise
+            is_retry = True
             await anyio.sleep(min(self._rules.retry, left))
+        return False
 
     async def close(self) -> None:
         """Destroy the lock's session."""

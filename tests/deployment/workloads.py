@@ -140,7 +140,7 @@ def _watches(d):
 def _locks(d):
     for name, agent in zip(LOCKS, CLIENTS, strict=True):
         write_script(d, f"{name}/backup.sh", app("job"))
-        words = printed("pyconsul lock -child-exit-code jobs/backup ./backup.sh")
+        words = printed("pyconsul lock jobs/backup ./backup.sh")
         _start(d, name, agent, manual.lock_policy("jobs/backup/"), words)
 
 

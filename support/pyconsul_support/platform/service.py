@@ -11,7 +11,6 @@ if TYPE_CHECKING:
 
 HAS_WINDOWS_SERVICES = sys.platform == "win32"
 """Whether ``service_state`` works."""
-_is_service = False
 
 
 def run_program(main: Callable[[], int]) -> int:
@@ -25,8 +24,6 @@ def run_program(main: Callable[[], int]) -> int:
         from .windows_service import connect, use_utf8_streams
 
         if service := connect():
-            global _is_service
-            _is_service = True
             return service.run(main)
         use_utf8_streams()
     restore_locale_variable()
@@ -50,11 +47,6 @@ def restore_locale_variable() -> None:
     for item in given:
         if item.startswith("LC_CTYPE="):
             os.environ["LC_CTYPE"] = item.partition("=")[2]
-
-
-def is_windows_service() -> bool:
-    """Return whether this process is a service, which restarts only after a failure."""
-    return _is_service
 
 
 def service_state(name: str) -> str:

@@ -96,7 +96,7 @@ def test_one_holder_through_leader_kills(cluster: Cluster, tmp_path: Path) -> No
         while time.monotonic() < stop:
             process = await anyio.to_thread.run_sync(begin, node, "contended", work)
             out, _ = await anyio.to_thread.run_sync(process.communicate)
-            assert process.returncode in (0, 1), out
+            assert process.returncode in (0, 1, 2), out
 
     async def kill_leaders() -> None:
         for _ in range(2):
@@ -182,7 +182,7 @@ def test_holders_that_sleep(cluster: Cluster, tmp_path: Path) -> None:
     assert not (tmp_path / "alone" / "overlap").exists()
     first["alone"].send_signal(signal.SIGCONT)
     out, _ = first["alone"].communicate(timeout=20)
-    assert first["alone"].returncode == 0, out
+    assert first["alone"].returncode == 2, out
     ticks = tmp_path / "whole" / "ticks"
     before = len(ticks.read_text())
     first["whole"].send_signal(signal.SIGCONT)

@@ -152,7 +152,7 @@ def test_jobs_of_any_length_never_overlap(agent, lock, tmp_path):
             seconds = generator.choice([0, 0, 0.08, 0.12, 0.3])
             end = generator.choice(["true", "true", "false"])
             job = f"echo in >> log; sleep {seconds}; echo out >> log; {end}"
-            assert ending(lock("job", job))[0] == 0
+            assert ending(lock("job", job))[0] == (0 if end == "true" else 2)
 
     with ThreadPoolExecutor() as pool:
         list(pool.map(work, range(3)))
@@ -231,3 +231,67 @@ def test_a_long_wait_for_the_lock_is_reported(agent, lock):
     assert waiter.stdout.readline().startswith("Waiting for the lock at job: ")
     holder.terminate()
     assert ending(waiter) == (0, "")
+
+
+@pytest.mark.parametrize("limit", ["-n=1", "-n=2"])
+def test_a_failed_job_fails_the_command(lock, limit):
+    assert ending(lock(limit, "job", "exit 3"))[0] == 2
+    assert ending(lock(limit, "-child-exit-code=false", "job", "exit 3"))[0] == 0
+
+
+@pytest.mark.parametrize(
+    ("flags", "status"), [("", 0), ("-child-exit-code", 2), ("-n=2", 0)]
+)
+def test_a_requested_stop_succeeds_by_default(lock, flags, status):
+    process = lock(*flags.split(), "job", "echo; exec sleep 60")
+    process.stdout.readline()
+    process.terminate()
+    assert ending(process)[0] == status
+
+
+def destroy_session(agent):
+    [session] = read(agent, "/v1/session/list")
+    agent.request("PUT", f"/v1/session/destroy/{session['ID']}")
+
+
+@pytest.mark.parametrize("limit", ["-n=1", "-n=2"])
+def test_a_lost_lock_fails_although_the_job_exits_cleanly(agent, lock, limit):
+    process = lock(limit, f"lost{limit}", f"trap 'exit 0' TERM; {LOOP}")
+    process.stdout.readline()
+    destroy_session(agent)
+    assert ending(process)[0] == 2
+
+
+UNWATCHED = """from pyconsul_client import locks
+locks.BRIEF_S, start.SHORT_S = 60, 0"""
+
+
+@pytest.mark.parametrize("code", [NEVER, UNWATCHED], ids=["no-loop", "loop"])
+def test_the_release_reveals_an_unnoticed_loss(agent, lock, tmp_path, code):
+    job = "echo; until [ -e end ]; do sleep 0.02; done"
+    process = lock(tmp_path.name, job, code=code)
+    process.stdout.readline()
+    destroy_session(agent)
+    (tmp_path / "end").touch()
+    assert ending(process) == (2, "Lock lost before the child exited\n")
+
+
+def test_a_release_without_a_response_is_not_a_loss(agent, lock):
+    code = f"""{NEVER}
+release = start.Mutex.release
+async def time_out(*arguments):
+    start.Mutex.release = release
+    await release(*arguments)
+    raise start.ClientError("timeout")
+start.Mutex.release = time_out"""
+    assert ending(lock("job", "echo once", code=code)) == (0, "once\n")
+
+
+def test_the_token_flag_overrides_an_inherited_file_but_not_for_the_child(
+    lock, monkeypatch
+):
+    monkeypatch.setenv("CONSUL_HTTP_TOKEN_FILE", "missing")
+    monkeypatch.delenv("CONSUL_HTTP_TOKEN", raising=False)
+    job = "env | grep ^CONSUL_HTTP_TOKEN"
+    output = "CONSUL_HTTP_TOKEN_FILE=missing\n"
+    assert ending(lock("-token=own", "job", job)) == (0, output)

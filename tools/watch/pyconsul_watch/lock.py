@@ -2,8 +2,8 @@
 
 Its flags, messages, KV keys and exit statuses follow the observed behaviour of ``consul
 lock`` in Consul 1.10.11. Unlike Consul, it keeps waiting for the lock during a leader
-election. It also starts a watchdog that kills the child if this process dies or is
-suspended.
+election, and fails if the child fails or the lock is lost. It also starts a watchdog
+that kills the child if this process dies or is suspended.
 """
 
 from __future__ import annotations
@@ -50,12 +50,15 @@ Usage: pyconsul lock [options] prefix child...
   With -n=1, only one process can hold the lock at a time. With a higher -n,
   the lock is a semaphore that up to that many processes can hold.
 
-  The ACL token needs write permission on the prefix.
+  The exit status is 2 if the child fails or the lock is lost, and 1 if the
+  lock cannot be acquired. The ACL token needs write permission on the prefix.
 
-      $ pyconsul lock -child-exit-code jobs/backup ./backup.sh
+      $ pyconsul lock jobs/backup ./backup.sh
       $ pyconsul lock -skip-if-held jobs/nightly ./nightly.sh
 
   To pass an ACL token, use -token-file=PATH or set CONSUL_HTTP_TOKEN."""
+
+CHILD_FAILED = 2
 
 
 class Settings:
@@ -81,8 +84,17 @@ class Settings:
         self.skips = flags.switch("skip-if-held")
         self.timeout = timeout_of(flags) or (0.0 if self.skips else None)
         self.stdin = flags.switch("pass-stdin")
-        self.child_code = flags.switch("child-exit-code")
+        self._reports_failure = flags.switch("child-exit-code")
+        self._reports_stop = "child-exit-code" in flags.given
         self.verbose = flags.switch("verbose")
+
+    def failure_status(self, *, is_stopped: bool = False) -> int:
+        """Return the exit status after a failed child or a lost lock.
+
+        By default, a requested stop succeeds, as a service manager expects.
+        """
+        is_reported = self._reports_failure and (self._reports_stop or not is_stopped)
+        return CHILD_FAILED if is_reported else 0
 
 
 def _run(flags: Flags) -> int:
@@ -150,9 +162,11 @@ _FLAGS = (
     *SERVER_FLAGS,
     Flag(
         "child-exit-code",
-        "Exit with status 2 if the child process fails. Without this flag, a failure "
-        "of the child does not affect the exit status.",
+        "Exit with status 2 if the child fails or the lock is lost. If you omit this "
+        "flag, that applies except after SIGINT or SIGTERM. With false, the status "
+        "is 0 in these cases, as in Consul.",
         BOOL,
+        True,
     ),
     Flag(
         "n",

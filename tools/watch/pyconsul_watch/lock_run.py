@@ -16,7 +16,6 @@ from pyconsul_client.locks import LockRules
 from pyconsul_client.process import Outcome, start_failure
 from pyconsul_support.platform import signals
 from pyconsul_support.platform.foreground import lend_terminal
-from pyconsul_support.platform.service import is_windows_service
 from pyconsul_support.runtime.daemon import background
 from pyconsul_support.runtime.exits import FAILED, ToolError
 from pyconsul_toolkit.child_watchdog import keep_watchdog
@@ -24,7 +23,7 @@ from pyconsul_toolkit.supervised_child import ChildProcess
 from pyconsul_toolkit.supervisor import Supervisor
 from pyconsul_toolkit.supervisor_rules import ChildRules
 
-from .lock_start import GRACE_S, STOP_SIGNALS, TTL_S, Start, spawn
+from .lock_start import GRACE_S, LOST, STOP_SIGNALS, TTL_S, Start, spawn
 from .messages import fail, fail_with_advice, print_stderr
 from .remote_exec.hangup import surviving_hangup
 
@@ -33,7 +32,6 @@ if TYPE_CHECKING:
 
     from .lock import Settings
 
-CHILD_FAILED = 2
 QUIET_WAIT_S = 10.0
 """Seconds after which the command says that it is waiting for the lock."""
 
@@ -91,6 +89,8 @@ class LockHolder:
         self._process: ChildProcess | None = None
         self._stopped = False
         self._lost = ""
+        self._is_stop_requested = False
+        """Whether a stop signal came before any loss of the lock."""
         self._over = anyio.Event()
         """Set when the child has exited or must be stopped."""
 
@@ -106,6 +106,7 @@ class LockHolder:
         is still waiting for the lock, it stops waiting.
         """
         self._stopped = True
+        self._is_stop_requested |= not self._lost
         self._acquiring.cancel()
         self._releasing.deadline = min(
             self._releasing.deadline, asyncio.get_running_loop().time() + GRACE_S
@@ -173,24 +174,30 @@ class LockHolder:
         if not outcome.ok:
             verb = "running" if outcome.started else "starting"
             fail(f"Error {verb} handler: {outcome}")
-        status = CHILD_FAILED if self._settings.child_code and not outcome.ok else 0
-        if is_windows_service() and (self._lost or not outcome.ok):
-            status = CHILD_FAILED  # A requested stop still counts as a success.
+        failure = self._settings.failure_status(is_stopped=self._is_stop_requested)
+        is_lost = bool(self._lost) and not self._start.is_releasing
+        status = failure if is_lost or not outcome.ok else 0
+        was_held = True
         try:
             with anyio.move_on_after(
                 GRACE_S if self._stopped else None
             ) as self._releasing:
-                await self._lock.release()
+                was_held = await self._lock.release()
             if self._releasing.cancelled_caught:
                 raise ClientError("shutdown triggered before the agent responded")
         except ClientError as error:
             await self._close()
-            return fail(f"Lock release failed: failed to release lock: {error}")
+            fail(f"Lock release failed: failed to release lock: {error}")
+            return status or 1
+        if outcome.ok and not (was_held or self._lost or self._start.is_releasing):
+            fail(LOST)
+            status = failure
         await self._close()
         try:
             removed = await self._lock.remove()
         except ClientError as error:
-            return fail(f"Lock cleanup failed: {error}")
+            fail(f"Lock cleanup failed: {error}")
+            return status or 1
         self.say("Cleanup succeeded" if removed else "Cleanup aborted, lock in use")
         return status
 

@@ -44,6 +44,7 @@ TIMEOUT_S = 1.0
 SHORT_S = 0.1
 """Seconds for which a child can run before the event loop starts."""
 POLL_S = 0.002
+LOST = "Lock lost before the child exited"
 
 
 def spawn(settings: Settings) -> ChildProcess:
@@ -76,6 +77,8 @@ class Start:
         self.fence = 0
         self.process: ChildProcess | None = None
         self.watchdog: processes.Process | None = None
+        self.is_releasing = False
+        """Whether the child has succeeded, and a release might have been applied."""
 
     def on_signal(self, number: int, _: object) -> None:
         """Keep a stop signal for the event loop."""
@@ -89,10 +92,14 @@ class Start:
         try:
             if not (without_loop(self._acquire()) and self._run_child()):
                 return None
-            without_loop(self._claim.release(self.session))
+            self.is_releasing = True
+            was_held = without_loop(self._claim.release(self.session))
         except ClientError, OSError, ValueError:
             return None
-        return self._clean_up()
+        if was_held:
+            return self._clean_up()
+        fail(LOST)
+        return max(self._clean_up(), settings.failure_status())
 
     def _left_s(self) -> float:
         return self.sent_at + TTL_S - boot_time_clock()
