@@ -34,11 +34,16 @@ def text(argument: str, value: object) -> str:
 
 
 def optional_text(argument: str, value: object) -> str:
-    """Return an ID that can be omitted. ``None`` also omits it, with a warning."""
+    """Return an ID or a filter whose absence widens a call, so ``None`` is an error."""
     if value is None:
-        warn_once(f"{argument} is None, so the call acts as if it were omitted")
-        return ""
+        raise TypeError(f"{argument} must be a str, not None; omit it if you have none")
     return text(argument, value)
+
+
+def given_text(**values: object) -> list[tuple[str, str]]:
+    """Return query parameters for the ``optional_text`` values that are not empty."""
+    pairs = ((name, optional_text(name, value)) for name, value in values.items())
+    return [(name, value) for name, value in pairs if value]
 
 
 @functools.cache

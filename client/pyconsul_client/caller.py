@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from contextvars import ContextVar
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Literal, Protocol
 from urllib.parse import quote, unquote, urlencode
 
 import msgspec
@@ -12,11 +12,14 @@ import msgspec
 from pyconsul_support.timeouts import IdleTimeout
 
 from .advice import is_single_key
-from .arguments import checked_path, duration, warn_once
-from .blocking.trust import Trust, trust_of
+from .arguments import checked_path, duration, optional_text, warn_once
+from .blocking.trust import Trust, is_empty, require_readable, trust_of
 from .errors import ArgumentError, ProtocolError
 from .http.responses import REQUEST_TIMEOUT, Response, error_of
 from .options import Options
+
+if TYPE_CHECKING:
+    from .blocking.trust import Reply, Request
 
 Params = Iterable[tuple[str, str]]
 
@@ -53,6 +56,8 @@ class Read(msgspec.Struct, frozen=True):
     the client's default datacenter, or the agent's datacenter if the client has no
     default. ``peer`` selects a cluster peer's imported data in a catalog or health
     read, and ``node_meta`` selects the nodes with that metadata.
+
+    A list that ACLs deny raises HiddenError, or is empty with ``on_denied="accept"``.
     """
 
     dc: str = ""
@@ -64,6 +69,7 @@ class Read(msgspec.Struct, frozen=True):
     filter: str = ""
     peer: str = ""
     node_meta: Mapping[str, str] | None = None
+    on_denied: Literal["error", "accept"] = "error"
 
 
 PLAIN = Read()
@@ -126,10 +132,10 @@ class Caller:
 
         Any status other than 200 raises ApiError, except that a 404 gives the value
         ``missing`` if that is set. ``how`` holds the read options, such as the
-        datacenter and the blocking query index.
+        datacenter and the blocking query index. A denied list raises HiddenError.
         """
         params = tuple(params)
-        response = await self.get(path, params, how)
+        response = await self._get_readable(path, params, how)
         # A key that the token cannot read is denied, not hidden.
         has_token = bool(self._options.token) or is_single_key(path, params)
         trust = trust_of(path, response.headers, response.body, has_token=has_token)
@@ -155,11 +161,29 @@ class Caller:
         missing_ok: bool = False,
     ) -> Page[T]:
         """Read one page of a listing; with ``missing_ok``, a 404 is an empty page."""
-        response = await self.get(path, params, how)
-        is_empty = missing_ok and response.status == 404
-        items = [] if is_empty else decode(decoder, response)
+        response = await self._get_readable(path, tuple(params), how)
+        is_missing = missing_ok and response.status == 404
+        items = [] if is_missing else decode(decoder, response)
         cursor = response.headers.get("x-consul-next", "")
         return Page(items, response.index, unquote(cursor, errors="surrogateescape"))
+
+    async def _get_readable(
+        self, path: str, params: tuple[tuple[str, str], ...], how: Read
+    ) -> Response:
+        async def probe(request: Request) -> Reply:
+            same = Read(dc=how.dc, stale=how.stale, consistent=how.consistent)
+            reply = await self.get(request[0], (), same)
+            return reply.status, reply.headers, reply.body
+
+        response = await self.get(path, params, how)
+        if how.on_denied == "error" and is_empty(path, response.body):
+            await require_readable(
+                (path, (*params, *self._read_params(how))),
+                (response.status, response.headers, response.body),
+                probe,
+                has_token=bool(self._options.token),
+            )
+        return response
 
     async def get(self, path: str, params: Params, how: Read) -> Response:
         """Send a ``GET`` request with read options; return any response."""
@@ -248,6 +272,7 @@ def _check_read(path: str, how: Read) -> None:
         )
     if isinstance(how.wait, str):
         raise TypeError(f"wait must be a number of seconds, not {how.wait!r}")
+    optional_text("filter", how.filter)
     if not path.startswith(("/v1/catalog/", "/v1/health/")):
         for name in ("peer", "node_meta"):
             if getattr(how, name):

@@ -20,7 +20,7 @@ from msgspec.structs import force_setattr
 from pyconsul_support.bounded import BoundedDict
 from pyconsul_support.limits import Limit
 
-from .arguments import checked_path, key_to_read, name_in, strings
+from .arguments import checked_path, key_to_read, name_in, optional_text, strings
 from .errors import ProtocolError
 from .records import (
     CatalogNode,
@@ -230,7 +230,7 @@ class Queries:
     ) -> Query[list[ServiceEntry] | None]:
         """Return a query for the instances of a service that have all ``tags``."""
         extra = [("tag", tag) for tag in strings(tags)]
-        extra += [("near", near), ("filter", filter)]
+        extra += [("near", near), ("filter", self._optional("filter", filter))]
         if passing:
             extra.append(("passing", "1"))
         params = self._params(dc, *extra, ("peer", peer))
@@ -271,6 +271,7 @@ class Queries:
         It selects the checks of ``service`` if that is given, and otherwise the checks
         whose status is ``state``.
         """
+        service = self._optional("service", service)
         path = f"checks/{service}" if service else f"state/{state}"
         return Query(
             self._name("/v1/health/", path),
@@ -280,11 +281,14 @@ class Queries:
 
     def events(self, name: str = "") -> Query[list[UserEvent] | None]:
         """Return a query for up to 256 recent user events, oldest first."""
-        params = (("name", name),) if name else ()
+        params = (("name", name),) if self._optional("name", name) else ()
         return Query("/v1/event/list", params, Kind.EVENTS, monotonic=False)
 
     def _key(self, key: str) -> str:
         return checked_path(key_to_read(key)) if self._is_strict else f"/v1/kv/{key}"
+
+    def _optional(self, argument: str, value: str) -> str:
+        return optional_text(argument, value) if self._is_strict else value
 
     def _name(self, prefix: str, name: str) -> str:
         if self._is_strict:

@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from ..arguments import name_in, optional_text, switch
+from ..arguments import given_text, name_in, optional_text, switch
 from ..caller import Caller, encode
 from ..records import AgentService, HealthCheck
 
@@ -39,7 +39,7 @@ class AgentApi:
 
     async def services(self, filter: str = "") -> dict[str, AgentService]:
         """Return the agent's services by service ID, optionally filtered."""
-        params = [("filter", filter)] if filter else []
+        params = given_text(filter=filter)
         return (await self._caller.read("/v1/agent/services", _SERVICES, params)).value
 
     async def service(self, id: str) -> AgentService:
@@ -49,7 +49,7 @@ class AgentApi:
 
     async def checks(self, filter: str = "") -> dict[str, HealthCheck]:
         """Return the agent's checks by check ID, optionally filtered."""
-        params = [("filter", filter)] if filter else []
+        params = given_text(filter=filter)
         return (await self._caller.read("/v1/agent/checks", _CHECKS, params)).value
 
     async def register_service(self, definition: Mapping[str, Any]) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 from msgspec.structs import replace
 
+from ..arguments import given_text
 from ..caller import PLAIN, Caller, Found, Read
 from ..records import ChangeHistory
 
@@ -37,12 +38,8 @@ class ChangesApi:
         ``category`` is ``health``, ``deployments``, ``kv`` or ``elections``. Raises
         ApiError if the agent or its servers run Consul.
         """
-        given = {
-            "since": since if isinstance(since, str) else f"{since:f}s",
-            "service": service,
-            "category": category,
-        }
-        params = [(name, value) for name, value in given.items() if value]
+        period = since if isinstance(since, str) else f"{since:f}s"
+        params = given_text(since=period, service=service, category=category)
         first = await self._caller.read(_PATH, _PAGE, params, how)
         page, changes = first.value, [*first.value.changes]
         while page.cursor:

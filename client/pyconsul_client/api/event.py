@@ -6,7 +6,7 @@ import builtins
 
 import msgspec
 
-from ..arguments import name_in
+from ..arguments import given_text, name_in
 from ..arguments import payload as encoded
 from ..caller import PLAIN, Caller, Found, Read
 from ..records import UserEvent
@@ -36,13 +36,11 @@ class EventApi:
         ``node``, ``service`` and ``tag`` are regular expressions that limit which nodes
         receive the event.
         """
-        params = [("node", node), ("service", service), ("tag", tag)]
-        params = [(name, value) for name, value in params if value]
         return await self._caller.write(
             "PUT",
             name_in("/v1/event/fire/", name),
             _EVENT,
-            params,
+            given_text(node=node, service=service, tag=tag),
             body=encoded("payload", payload),
             dc=dc,
         )
@@ -51,5 +49,5 @@ class EventApi:
         self, name: str = "", how: Read = PLAIN
     ) -> Found[builtins.list[UserEvent]]:
         """Return up to 256 recent events, oldest first, optionally filtered by name."""
-        params = [("name", name)] if name else []
+        params = given_text(name=name)
         return await self._caller.read("/v1/event/list", _EVENTS, params, how)

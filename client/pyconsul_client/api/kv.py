@@ -8,7 +8,7 @@ from typing import TypeVar
 
 import msgspec
 
-from ..arguments import key_to_read, key_to_write, optional_text, payload, switch, text
+from ..arguments import given_text, key_to_read, key_to_write, payload, switch, text
 from ..caller import PLAIN, Caller, Found, Page, Read, decode
 from ..errors import ProtocolError
 from ..records import KVPair
@@ -128,10 +128,7 @@ class KVApi:
             params.append(("flags", str(flags)))
         if cas is not None:
             params.append(("cas", str(cas)))
-        if optional_text("acquire", acquire):
-            params.append(("acquire", acquire))
-        if optional_text("release", release):
-            params.append(("release", release))
+        params += given_text(acquire=acquire, release=release)
         if ttl is not None:
             params.append(("ttl", f"{ttl:f}s"))
         path = key_to_write(key)

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import msgspec
 
-from ..arguments import name_in, strings
+from ..arguments import given_text, name_in, optional_text, strings
 from ..caller import PLAIN, Caller, Found, Read, encode, given
 from ..records import Override, OverrideResult
 
@@ -41,10 +41,10 @@ class OverrideApi:
     ) -> OverrideResult:
         """Create or replace a rule. ``cas`` is its ``modify_index``, or 0 if new."""
         rule = {
-            "Service": service,
-            "Node": node,
-            "ServiceID": service_id,
-            "Tag": tag,
+            "Service": optional_text("service", service),
+            "Node": optional_text("node", node),
+            "ServiceID": optional_text("service_id", service_id),
+            "Tag": optional_text("tag", tag),
             "Drain": drain,
             "AddTags": strings(add_tags),
             "RemoveTags": strings(remove_tags),
@@ -71,7 +71,7 @@ class OverrideApi:
         self, *, service: str = "", node: str = "", how: Read = PLAIN
     ) -> Found[list[Override]]:
         """Return all rules, or those that concern a service or node."""
-        params = given(service=service or None, node=node or None)
+        params = given_text(service=service, node=node)
         return await self._caller.read("/v1/overrides", _RULES, params, how)
 
 

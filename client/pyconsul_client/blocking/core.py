@@ -47,6 +47,7 @@ from .trust import (
     probe_passes,
     probes_for,
     shows_token,
+    unnamed_probes,
 )
 from .trust import Trust as Trust
 from .trust import trust_of as trust_of
@@ -99,9 +100,9 @@ class Rules(msgspec.Struct, frozen=True, kw_only=True):
     """Whether a list that the token cannot read is an ``error``, an error only if there
     are earlier items to ``keep``, or an empty result to ``accept``.
     """
-    on_denied_without_token: Literal["error", "keep", "accept"] = "accept"
-    """Replaces ``on_denied`` for a list that has always been empty and is read without
-    a token. The agent does not report filtering for such a read.
+    on_denied_without_token: Literal["error", "keep", "accept"] | None = None
+    """If set, it replaces ``on_denied`` for a list that has always been empty and is
+    read without a token. The agent does not report filtering for such a read.
     """
 
 
@@ -322,7 +323,7 @@ class ViewCore:
             self.is_anonymous = trust is Trust.PARTIAL and self._last_item is None
             mode = self.rules.on_denied
             if self.is_anonymous:
-                mode = "accept" if old else self.rules.on_denied_without_token
+                mode = "accept" if old else self.rules.on_denied_without_token or mode
             is_denied = not self._is_really_empty(query, response, trust, mode)
             if is_denied and (old or mode == "error"):
                 raise HiddenError
@@ -366,9 +367,11 @@ class ViewCore:
         is_guarded = self.rules.on_denied_without_token != "accept"
         if is_guarded and trust is Trust.PARTIAL and is_never_empty(request):
             return False
-        if self._can_read(probes_for(request, self._last_item)):
+        others = unnamed_probes(request, response.body) if mode == "error" else ()
+        if self._can_read(probes_for(request, self._last_item) or others):
             return True
-        return not (self.data or self.inherited) and self._can_read(probes_for(request))
+        has_items = self.data or self.inherited
+        return not has_items and self._can_read(probes_for(request) or others)
 
     def _can_read(self, probes: Sequence[Request]) -> bool:
         """Return whether no probe was denied so far, and plan the next one."""

@@ -13,12 +13,19 @@ from __future__ import annotations
 
 import enum
 
-from ..advice import FILTERED, is_empty_body, is_single_key, is_unknown_token, omission
-from ..errors import ApiError
+from ..advice import (
+    ANONYMOUS,
+    FILTERED,
+    is_empty_body,
+    is_single_key,
+    is_unknown_token,
+    omission,
+)
+from ..errors import ApiError, HiddenError
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Awaitable, Callable, Mapping, Sequence
     from typing import Any
 
     Params = tuple[tuple[str, str], ...]
@@ -67,10 +74,14 @@ def trust_of(
 
 def is_empty(path: str, body: bytes) -> bool:
     """Return whether the response to a read of ``path`` has no items."""
-    if path.startswith("/v1/query/") and path.endswith("/execute"):
+    if _is_prepared_query(path):
         compact = b"".join(body[:4096].split())
         return b'"Nodes":[]' in compact or b'"Nodes":null' in compact
     return is_empty_body(body)
+
+
+def _is_prepared_query(path: str) -> bool:
+    return path.startswith("/v1/query/") and path.endswith("/execute")
 
 
 def is_named(request: Request) -> bool:
@@ -123,6 +134,24 @@ def probes_for(request: Request, item: Any = None) -> Sequence[Request]:
     return [(probe, scope) for probe in paths]
 
 
+def unnamed_probes(request: Request, body: bytes) -> Sequence[Request]:
+    """Return the probes for an empty list whose request names no prefix or service.
+
+    A token that can read no node has no part of the catalog that could be empty.
+    """
+    path, params = request
+    if path in (_NODES, _SERVICES) or path.startswith("/v1/health/state/"):
+        scope = tuple(pair for pair in params if pair[0] in _SCOPE)
+        return [] if dict(params).get("peer") else [(_NODES, scope)]
+    if _is_prepared_query(path):
+        import re
+
+        if named := re.search(rb'"Service": *"([^"\\]+)"', body[:4096]):
+            service = named[1].decode(errors="replace")
+            return probes_for((f"/v1/health/service/{service}", params))
+    return []
+
+
 def probe_passes(
     status: int, headers: Mapping[str, str], body: bytes, *, has_token: bool = True
 ) -> bool:
@@ -141,6 +170,31 @@ def first_probes(request: Request, reply: Reply) -> Sequence[Request]:
     """Return the probes that must pass before a one-time read can be used."""
     is_unknown = trust_of(request[0], *reply[1:]) is Trust.UNKNOWN
     return probes_for(request) if is_unknown else ()
+
+
+async def require_readable(
+    request: Request,
+    reply: Reply,
+    get: Callable[[Request], Awaitable[Reply]],
+    *,
+    has_token: bool,
+) -> None:
+    """Raise HiddenError if the reply to a one-time read is a denied list."""
+    status, headers, body = reply
+    if status not in (200, 404) or not is_empty(request[0], body):
+        return
+    kind = omission(headers, body, has_token=has_token, is_key=is_single_key(*request))
+    if not (probes := kind and (probes_for(request) or unnamed_probes(request, body))):
+        return
+    if kind == ANONYMOUS:
+        status, _, token = await get(own_token(request))
+        if shows_token(status, token):
+            return  # The agent would have reported filtering to its default token.
+        if is_never_empty(request):
+            raise HiddenError
+    for probe in probes:
+        if not probe_passes(*await get(probe), has_token=kind != ANONYMOUS):
+            raise HiddenError
 
 
 def _field(item: Any, name: str, attribute: str = "") -> Any:

@@ -91,15 +91,36 @@ def test_misleading_arguments_raise(consul):
 
 def test_the_arguments_of_version_0_3_still_work(consul, caplog):
     warn_once.cache_clear()
-    assert consul.kv.put("./old/./key", "5", acquire=None, release=None)
+    assert consul.kv.put("./old/./key", "5")
     assert consul.kv.get("//old//key", Read(filter="Flags == 1")).value.key == "old/key"
     consul.kv.delete("old/./key")
     assert consul.kv.get("old/key").value is None
     consul.catalog.register({"Node": "old", "Address": "127.0.0.2"})
-    consul.catalog.deregister("old", service_id=None, check_id=None)
+    consul.catalog.deregister("old")
     assert "old" not in [node.node for node in consul.catalog.nodes().value]
-    for warning in ("acquire is None", "service_id is None", "filter does not apply"):
-        assert warning in caplog.text
+    assert "filter does not apply" in caplog.text
+
+
+def test_none_does_not_widen_a_call(consul):
+    consul.catalog.register({"Node": "kept", "Address": "127.0.0.2"})
+    for call, first, names in [
+        (consul.kv.put, ("kept", "1"), "acquire release"),
+        (consul.catalog.deregister, ("kept",), "service_id check_id"),
+        (consul.agent.maintenance, (True,), "service_id"),
+        (consul.event.fire, ("deploy",), "node service tag"),
+        (consul.override.set, ("out",), "service node service_id tag"),
+        (consul.override.list, (), "service node"),
+        (consul.event.list, (), "name"),
+        (consul.agent.services, (), "filter"),
+        (consul.queries.checks, (), "service"),
+        (lambda **how: consul.catalog.nodes(Read(**how)), (), "filter"),
+    ]:
+        for name in names.split():
+            with pytest.raises(TypeError, match=f"^{name} must be .* not None; omit"):
+                call(*first, **{name: None})
+    assert consul.kv.get("kept").value is None
+    assert "kept" in [node.node for node in consul.catalog.nodes().value]
+    consul.catalog.deregister("kept")
 
 
 def test_plain_arguments_mean_what_they_say(consul):
@@ -187,7 +208,8 @@ def check_newer_acl_calls(server, consul):
         consul.kv.put(f"trust/{name}", "")
     narrow = new_token(server, 'key "trust/seen" { policy = "read" }')
     with SyncClient(server.address, narrow["SecretID"]) as reader:
-        trusts = [reader.kv.list(f"trust/{start}").trust for start in ("s", "", "h")]
+        how = Read(on_denied="accept")
+        trusts = [reader.kv.list(f"trust/{s}", how).trust for s in ("s", "", "h")]
     assert trusts == [Trust.COMPLETE, Trust.PARTIAL, Trust.UNKNOWN]
 
 

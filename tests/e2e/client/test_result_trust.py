@@ -13,6 +13,7 @@ from acl_tenants import AGENTS, BIN, Tenant, running, until
 from running_agent import free_port
 from scale import scaled
 
+from pyconsul_client import SyncClient
 from pyconsul_client.blocking.core import Rules, Trust, Verdict, ViewCore
 from pyconsul_client.client import Client
 from pyconsul_client.errors import HiddenError
@@ -199,9 +200,9 @@ def test_a_kept_key_that_was_deleted_is_dropped_after_a_grant(tenant):
 
 
 @pytest.mark.parametrize("query", [Queries().services(), Queries().nodes()])
-def test_a_hidden_first_list_that_names_nothing_is_empty(tenant, query):
+def test_a_hidden_first_list_that_names_nothing_can_be_kept_as_empty(tenant, query):
     tenant.allow("", without="node service")
-    core = ViewCore(Rules(), random.Random(0))
+    core = ViewCore(Rules(on_denied="keep"), random.Random(0))
     refresh(core, query, tenant.options, 0.0)
     assert (core.trust, len(core.data)) == (Trust.PARTIAL, 0)
 
@@ -332,6 +333,7 @@ async def test_a_denied_request_rereads_the_token_file(tenant):
 @pytest.mark.parametrize(
     "line",
     [
+        "pyconsul watch -type=keyprefix -prefix={}/",
         "pyconsul watch -type=keyprefix -prefix={}/ -once",
         "pyconsul watch -type=keyprefix -prefix={}/ -once cat",
         "envconsul -once -prefix={} echo started",
@@ -342,6 +344,71 @@ def test_a_single_read_of_a_hidden_list_fails(tenant, start, tmp_path, line):
     assert start(*line.format(tenant.name).split()).wait(60) in (1, 14)
     assert (tmp_path / "out").read_text() == ""
     assert f'needs key:read on "{tenant.name}/"' in (tmp_path / "log").read_text()
+
+
+def lists_of(tenant):
+    queries = Queries()
+    return [
+        (queries.kv_prefix(f"{tenant.name}/"), lambda c: c.kv.list(f"{tenant.name}/")),
+        (queries.kv_keys(f"{tenant.name}/"), lambda c: c.kv.keys_page(tenant.name)),
+        (queries.service(tenant.name), lambda c: c.health.service(tenant.name)),
+        (queries.nodes(), lambda c: c.catalog.nodes()),
+        (queries.services(), lambda c: c.catalog.services()),
+        (queries.checks(), lambda c: c.health.state()),
+    ]
+
+
+@pytest.mark.parametrize("has_token", [True, False])
+def test_views_and_reads_reject_a_denied_list(tenant, has_token):
+    tenant.allow("", without="key node service")
+    options = tenant.options if has_token else resolve({}, address=tenant.address)
+    with SyncClient(options=options) as client:
+        for query, read in lists_of(tenant):
+            core = ViewCore(Rules(), random.Random(0))
+            refresh(core, query, options, 0.0)
+            assert not core.ready, query
+            with pytest.raises(HiddenError):
+                read(client)
+
+
+def test_a_readable_empty_list_is_data(tenant):
+    """ACLs hide other teams' items, and this token's own part is empty."""
+    tenant.grant(
+        f'key_prefix "{tenant.name}/" {{ policy = "read" }}\n'
+        f'key_prefix "{tenant.name}/a" {{ policy = "deny" }}\n'
+        f'key_prefix "{tenant.name}/b" {{ policy = "deny" }}\n'
+        'service "absent" { policy = "read" } node_prefix "" { policy = "read" }'
+    )
+    queries = Queries()
+    for query in queries.services(), queries.service("absent"):
+        core = ViewCore(Rules(), random.Random(0))
+        refresh(core, query, tenant.options, 0.0)
+        assert (core.ready, len(core.data)) == (True, 0)
+    with SyncClient(options=tenant.options) as client:
+        assert client.kv.list(f"{tenant.name}/").value == []
+        assert client.health.service("absent").value == []
+        assert client.catalog.services().value == {}
+
+
+def test_a_watch_rejects_a_prepared_query_whose_service_is_denied(tenant, start):
+    definition = {"Name": tenant.name, "Service": {"Service": tenant.name}}
+    tenant.api("POST", "query", definition)
+    words = "pyconsul", "watch", f"-query={tenant.name}", "-once"
+    assert start(*words, "cat").wait(60) == 0
+    tenant.allow("", without="service")
+    assert (start(*words).wait(60), start(*words, "cat").wait(60)) == (1, 1)
+
+
+@pytest.mark.parametrize("words", ["", "-once cat", "cat"])
+def test_a_watch_without_a_token_gets_no_empty_list(
+    tenant, start, tmp_path, monkeypatch, words
+):
+    monkeypatch.delenv("CONSUL_HTTP_TOKEN_FILE")
+    service = f"-service={tenant.name}"
+    watch = start("pyconsul", "watch", "-type=service", service, *words.split())
+    until(lambda: "ACLs hide all results" in (tmp_path / "log").read_text())
+    assert words == "cat" or watch.wait(60) == 1
+    assert (tmp_path / "out").read_text() == ""
 
 
 def test_a_diff_reports_deleted_keys_but_not_hidden_ones(tenant, start, tmp_path):

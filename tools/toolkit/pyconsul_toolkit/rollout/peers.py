@@ -57,7 +57,7 @@ class Peers:
         index, name = 0, self._registration.service
         while True:
             try:
-                how = Read(index=index, wait=WAIT_S)
+                how = Read(index=index, wait=WAIT_S, on_denied="accept")
                 found = await self._link.client.health.service(name, how=how)
                 index, is_complete = found.index, found.trust is Trust.COMPLETE
                 is_hidden = not is_complete and self._registration.is_in_rotation

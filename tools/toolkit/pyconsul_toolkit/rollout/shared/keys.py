@@ -136,7 +136,8 @@ async def earlier_keys(
 
 
 def _how(source: KeySource) -> Read:
-    return Read(consistent=True, dc=source.datacenter)
+    # A host can render a denied prefix as empty, and the stamps must agree.
+    return Read(consistent=True, dc=source.datacenter, on_denied="accept")
 
 
 def _lacks_history(error: ApiError) -> bool:
