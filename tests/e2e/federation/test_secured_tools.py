@@ -200,7 +200,7 @@ def test_exec_fails_until_the_agents_have_their_documented_rule(secured):
     words = ("-service", "redis", "uptime" if shutil.which("uptime") else "id")
     done = secured.run("pyconsul", "exec", "-wait=300ms", *words, env=env)
     assert done.returncode == 2
-    assert '(acl.tokens.agent) has key:write on "_rexec/"' in done.stderr
+    assert '(acl.tokens.agent) needs key:write on "_rexec/"' in done.stderr
 
     policy = secured.api("GET", "acl/policy/name/agents")
     update = {"Name": "agents", "Rules": agents}

@@ -11,13 +11,17 @@ from client_stub import StubAgent
 from watch_mains import exec_main
 
 from pyconsul_client import Client
-from pyconsul_watch.remote_exec import collector
+from pyconsul_watch.remote_exec import broadcast, collector
 from pyconsul_watch.remote_exec.job import MAX_SCRIPT, encode_job, make_job
-from pyconsul_watch.remote_exec.nodes import matching_nodes
+from pyconsul_watch.remote_exec.nodes import Role, matching_nodes
 from pyconsul_watch.remote_exec.results import NodeResponse, Results, by_node
 
 KEYS = "/v1/kv/_rexec/id/"
 WROTE = ("ack", "exit")
+SILENT = (
+    "no response (its configuration probably lacks disable_remote_exec = false, or it "
+    "is slower than -wait=0.3s)"
+)
 
 
 @pytest.fixture
@@ -186,7 +190,7 @@ def test_acls_may_hide_nodes(agent, acls, known):
         async with Client(agent.address) as client:
             return await matching_nodes(client, {})
 
-    assert asyncio.run(main()) == ({"n1"}, known)
+    assert asyncio.run(main()) == ({"n1": Role.LIVE}, known)
 
 
 def test_who_acknowledged_has_to_finish():
@@ -203,7 +207,7 @@ def test_who_acknowledged_has_to_finish():
 def test_nobody_answers(agent, capfd):
     answer(agent)
     code, out, _ = run(capfd, "-wait-repl=0", "-wait=20ms", "true")
-    assert (code, out) == (0, "0 / 0 node(s) completed / acknowledged\n")
+    assert (code, out) == (2, "0 / 0 node(s) completed / acknowledged\n")
 
 
 @pytest.mark.parametrize(
@@ -211,7 +215,7 @@ def test_nobody_answers(agent, capfd):
     [
         ("-service=nope", "No live node matches -service=nope."),
         ("-service=web -node=3", "No live node matches -node=3 -service=web."),
-        ("-service=web", "No response from n1, n2. Agents accept commands only if "),
+        ("-service=web", f"==> n1: {SILENT}\n==> n2: {SILENT}\n"),
         ("-node=x", "No live node matches -node=x."),
     ],
 )
@@ -222,37 +226,63 @@ def test_who_reaches_nobody_is_told_why(agent, capfd, flags, reason):
     answer(agent)
     words = ("-wait-repl=0", "-wait=300ms", *flags.split(), "true")
     code, out, err = run(capfd, *words)
-    assert (code, out) == (0, "0 / 0 node(s) completed / acknowledged\n")
-    silent = "==> n1: no response\n==> n2: no response\n"
-    assert err.startswith((silent if flags == "-service=web" else "") + reason)
+    assert (code, out) == (2, "0 / 0 node(s) completed / acknowledged\n")
+    assert err.startswith(reason)
     assert ("-service-name" in err) == ("-service" in reason)
-    out = run(capfd, "-verbose", *words)[1]
-    assert out.splitlines()[-2].startswith(reason)
-
-
-def test_nodes_that_do_not_answer_are_named(agent, capfd):
-    alive = [{"Name": f"n{at}", "Status": 1} for at in range(10, 30)]
-    agent.put("/v1/agent/members", alive)
-    answer(agent, n10__ack=b"", n10__exit=b"0")
-    out = run(capfd, "-verbose", "-wait-repl=0", "-wait=300ms", "true")[1]
-    reason = out.splitlines()[-2]
-    assert reason.startswith("No response from n11, ")
-    assert ", n20 and 9 more. Agents accept commands only if " in reason
 
 
 @pytest.mark.parametrize("acls", ["0", "1"])
-def test_silent_and_failed_nodes_are_named_only_on_stderr(agent, capfd, acls):
+def test_a_silent_live_node_is_named_and_fails_the_run(agent, capfd, acls):
     statuses = {"n1": 1, "paused": 1, "left": 3, "failed": 4}
     agent.put(
         "/v1/agent/members",
         [{"Name": n, "Status": s, "Tags": {"acls": acls}} for n, s in statuses.items()],
     )
     answer(agent, n1__ack=b"", n1__exit=b"0")
-    assert run(capfd, "-wait-repl=0", "-wait=1s", "true") == (
-        0,
+    assert run(capfd, "-wait-repl=0", "-wait=300ms", "true") == (
+        2,
         "==> n1: finished with exit code 0\n1 / 1 node(s) completed / acknowledged\n",
-        "==> failed: no response\n==> paused: no response\n",
+        "==> failed: no response (its agent has failed; ignored)\n"
+        f"==> paused: {SILENT}\n",
     )
+
+
+@pytest.mark.parametrize("datacenter", ["dc1", "dc2"])
+@pytest.mark.parametrize(
+    ("flags", "status"), [("", 0), ("-node=.", 2), ("-node=n", 0), ("-service=.", 0)]
+)
+def test_a_silent_server_fails_only_a_run_that_selects_it(
+    agent, capfd, datacenter, flags, status
+):
+    server = {"Name": "s1", "Status": 1, "Tags": {"role": "consul"}}
+    members = [server, {"Name": "n1", "Status": 1}, {"Name": "gone", "Status": 4}]
+    checks = [
+        {"Node": one["Name"], "Status": "passing" if one["Status"] == 1 else "critical"}
+        for one in members
+    ]
+    agent.put("/v1/agent/members", members if datacenter == "dc1" else [])
+    agent.put("/v1/health/state/any", checks)
+    agent.put("/v1/health/service/consul", [{"Node": {"Node": "s1"}, "Service": {}}])
+    own = {"Node": "s1", "Services": [{"ID": "consul"}]}
+    agent.put("/v1/internal/ui/nodes", [*INSTANCES, own])
+    answer(agent, n1__ack=b"", n1__exit=b"0")
+    words = f"-datacenter={datacenter} -wait-repl=0 -wait=100ms {flags} true"
+    assert run(capfd, *words.split())[0] == status
+
+
+def test_a_slow_or_failed_listing_is_no_success(agent, capfd, monkeypatch):
+    async def slow(*arguments, **options):
+        await asyncio.sleep(0.3)
+        return await matching_nodes(*arguments, **options)
+
+    monkeypatch.setattr(broadcast, "matching_nodes", slow)
+    monkeypatch.setattr("pyconsul_watch.remote_exec.job.ELECTION_S", -1.0)
+    agent.put("/v1/agent/members", [{"Name": n, "Status": 1} for n in ("n1", "n2")])
+    answer(agent, n1__ack=b"", n1__exit=b"0")
+    assert run(capfd, "-wait-repl=0", "-wait=20ms", "true")[0] == 2
+    agent.put("/v1/agent/members", b"overloaded", status=503)
+    code, _, err = run(capfd, "-wait-repl=0", "-wait=20ms", "true")
+    assert (code, "Failed to list the nodes" in err) == (1, True)
 
 
 def test_another_datacenter(agent, capfd):
@@ -261,7 +291,7 @@ def test_another_datacenter(agent, capfd):
     code, out, _ = run(
         capfd, "-verbose", "-datacenter=dc2", "-wait-repl=0", "-wait=20ms", "true"
     )
-    assert code == 0
+    assert code == 2
     assert out.startswith(
         "Remote exec in foreign datacenter, using Session TTL\n"
         "Binding session to remote node s9@dc2\n"

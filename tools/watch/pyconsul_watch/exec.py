@@ -46,6 +46,9 @@ Usage: pyconsul exec [options] [-|command...]
 
       $ pyconsul exec -service-name=redis uptime
 
+  The exit status is 2 if a command fails, if a selected live node does not
+  respond, or if no node responds. Without a filter, servers need not respond.
+
   With any of the batch options, the command lists the nodes in the catalog
   first, and exits with status 0 only if every node succeeds. This example
   restarts a service on a quarter of its nodes at a time:

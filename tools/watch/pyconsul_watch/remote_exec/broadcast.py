@@ -2,7 +2,8 @@
 
 The output and exit statuses follow the observed behaviour of ``consul exec`` in Consul
 1.10.11. Unlike Consul, the command exits as soon as every expected node has finished.
-``-wait`` applies only if the expected nodes are unknown or some do not respond.
+``-wait`` applies only if the expected nodes are unknown or some do not respond. It also
+fails if a live node is silent, or if no node responds.
 """
 
 from __future__ import annotations
@@ -15,20 +16,26 @@ from pyconsul_client.client import Client
 from pyconsul_client.commandline import Flags
 from pyconsul_client.errors import ClientError
 from pyconsul_support.formats.goregex import Regex
-from pyconsul_support.system.terminal import hint
 
 from ..messages import fail, fail_to_query, fail_with_advice, print_stderr
 from .collector import Collector
 from .hangup import HUNG_UP
-from .job import EVENT, Session
-from .nodes import SERVICE_HINT, LocalAgent, any_server, local_agent, matching_nodes
+from .job import EVENT, Session, with_reconnect
+from .nodes import (
+    SERVICE_HINT,
+    LocalAgent,
+    Matching,
+    Role,
+    any_server,
+    local_agent,
+    matching_nodes,
+)
 from .report import NODE_FAILED, print_response
 from .results import NodeResponse
 
-SILENT_SHOWN = 10
-"""Maximum number of unresponsive nodes in the hint."""
 UNSEEN_WRITES, UNSEEN_GAP_S = 3, 15.0
 """After a hangup, the job ends when a node has written so often, at such intervals."""
+_SETTING = "disable_remote_exec = false"
 
 
 class Broadcast:
@@ -125,74 +132,75 @@ class Broadcast:
         self._permission = f'key:write on "{self._flags.text("prefix")}/"'
         collector = Collector(self._session, self._wait, self._show)
         results = collector.results
-        selected: set[str] = set()
+        listing = asyncio.create_task(self._list_nodes(foreign=foreign))
 
         async def expected() -> frozenset[str] | None:
-            nodes = await matching_nodes(self._client, self._patterns, foreign=foreign)
-            selected.update(nodes.visible)
-            return nodes.expected
+            nodes = await asyncio.shield(listing)
+            return nodes.expected if isinstance(nodes, Matching) else None
 
         try:
             await collector.run(expected())
+            nodes = await listing
         except ClientError, asyncio.CancelledError:
             # Any expected node might have started without being seen.
             _name_unknown(
                 results.acked.union(collector.expected or ()) - results.exited
             )
             raise
+        finally:
+            listing.cancel()
         _name_unknown(results.unfinished)
-        # A lone agent that reports the feature as disabled gets only the hint below.
-        if selected != {agent.config.node_name} or not agent.ignores_jobs:
-            for node in sorted(selected - results.acked):
-                print_stderr(f"==> {node}: no response")
+        visible = (nodes if isinstance(nodes, Matching) else Matching()).visible
+        silent = {node: visible[node] for node in visible.keys() - results.acked}
+        for node, role in sorted(silent.items()):
+            is_called = node == agent.config.node_name and not foreign
+            cause = self._cause(role, agent, is_called=is_called)
+            print_stderr(f"==> {node}: no response ({cause})")
         done, acked = len(results.exited), len(results.acked)
         _print(f"{done} / {acked} node(s) completed / acknowledged")
-        # With ACLs, an agent that may not read the job fails without a trace here.
-        is_unreached = agent.member.has_acls and not results.acked
-        if is_unreached:
-            print_stderr(self._unreached_message())
-        elif reason := self._no_response_hint(collector.expected, results.acked):
-            self._info(reason)
-            if not results.acked:
-                print_stderr(reason)
-            elif not self._verbose:
-                hint(reason)
-        if "service" in self._patterns and not (results.acked or selected):
+        if not isinstance(nodes, Matching):
+            raise ClientError(f"Failed to list the nodes that must respond: {nodes}")
+        is_missed = Role.LIVE in silent.values()
+        if not (acked or is_missed):
+            print_stderr(self._unreached_message(nodes, agent))
+        if "service" in self._patterns and not (acked or visible):
             print_stderr(SERVICE_HINT)
         self._info(f"Completed in {time.monotonic() - self._began:0.2f} seconds")
-        return NODE_FAILED if results.failed or is_unreached else 0
+        return NODE_FAILED if results.failed or is_missed or not acked else 0
 
-    def _unreached_message(self) -> str:
-        prefix = self._flags.text("prefix")
-        return (
-            "No node ran the command. Check that a live node matches the filters, that "
-            "its configuration sets disable_remote_exec = false, and that its agent "
-            f'token (acl.tokens.agent) has key:write on "{prefix}/".'
-        )
-
-    def _no_response_hint(
-        self, expected: frozenset[str] | None, acked: set[str]
-    ) -> str:
-        """Return a hint about the nodes that did not respond, or ``""`` if all did.
-
-        ``expected`` names the nodes that should run the job, or is ``None`` if they are
-        unknown. ``acked`` names the nodes that acknowledged the job.
-        """
-        if expected is not None and not expected:
-            flags = " ".join(
-                f"-{name}={self._flags.text(name)}" for name in self._patterns
+    async def _list_nodes(self, *, foreign: bool) -> Matching | ClientError:
+        """Return an error instead of raising it, which would end running commands."""
+        try:
+            return await with_reconnect(
+                lambda: matching_nodes(self._client, self._patterns, foreign=foreign)
             )
-            return f"No live node matches {flags}."
-        missing = sorted((expected or frozenset()) - acked)
-        if acked and not missing:
-            return ""
-        node_list = ", ".join(missing[:SILENT_SHOWN]) or "any node"
-        if len(missing) > SILENT_SHOWN:
-            node_list += f" and {len(missing) - SILENT_SHOWN} more"
-        return (
-            f"No response from {node_list}. Agents accept commands only if their "
-            "configuration sets disable_remote_exec = false."
+        except ClientError as error:
+            return error
+
+    def _cause(self, role: Role, agent: LocalAgent, *, is_called: bool) -> str:
+        """Return the likely reason for a node's silence."""
+        if role is Role.FAILED:
+            return "its agent has failed; ignored"
+        if role is Role.SERVER:
+            return "a server in a run without filters; ignored"
+        if is_called and agent.ignores_jobs:
+            return f"its configuration lacks {_SETTING}"
+        causes = f"its configuration probably lacks {_SETTING}"
+        if agent.member.has_acls:
+            causes += f", or its agent token lacks {self._permission}"
+        return f"{causes}, or it is slower than -wait={self._wait:g}s"
+
+    def _unreached_message(self, nodes: Matching, agent: LocalAgent) -> str:
+        if nodes.expected == frozenset():
+            flags = (f"-{name}={self._flags.text(name)}" for name in self._patterns)
+            return f"No live node matches {' '.join(flags)}."
+        text = (
+            "No node ran the command. Check that a live node matches the filters, and "
+            f"that its configuration sets {_SETTING}."
         )
+        if agent.member.has_acls:
+            text += f" Its agent token (acl.tokens.agent) needs {self._permission}."
+        return text
 
     def _info(self, text: str) -> None:
         if self._verbose:
