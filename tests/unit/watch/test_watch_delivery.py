@@ -124,7 +124,7 @@ class History:
         pass
 
     def wrong(self, *problem):
-        raise AssertionError(problem)
+        assert str(problem[0]).startswith("Retrying the handler"), problem
 
     failed = wrong
 
@@ -193,3 +193,25 @@ def test_a_successful_diff_repairs_a_partly_updated_copy(seed, parallel):
             position = diff["new"]
             assert copy == versions(position)
     assert copy == versions(history.source.items)
+
+
+@pytest.mark.parametrize("parallel", ["join", "replace", "queue", "drop"])
+@pytest.mark.parametrize("diff", [False, True])
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_retry_delivers_the_last_change_once(seed, diff, parallel):
+    def write(history, is_last=False):
+        edit(history, is_last)
+        if is_last:  # No later change repairs these failures.
+            history.failure_rate = 1
+            loop = asyncio.get_running_loop()
+            loop.call_later(20, setattr, history, "failure_rate", 0)
+
+    options = WatchOptions(on_error="retry", diff=diff, parallel=parallel)
+    history = History(seed, {"type": "keyprefix", "prefix": "p"}, options)
+    history.run(write, ["token"])
+
+    def count_last(calls):
+        return sum("last" in versions(call["new"] if diff else call) for call in calls)
+
+    assert count_last(history.succeeded) == 1
+    assert 3 <= count_last(history.started) <= 7

@@ -337,14 +337,66 @@ def test_a_handler_that_fails_at_once_may_go_on(agent, tmp_path):
         assert command.end() == 0
 
 
-def test_an_error_of_the_handler_may_end_it(agent, tmp_path):
+def test_a_later_failure_also_ends_it(agent, tmp_path):
     put(agent, 0, 5)
     script = "echo run; [ $CONSUL_INDEX = 5 ] || exit 4"
-    with Command(tmp_path, "-on-error=exit", *KEY, script) as command:
+    with Command(tmp_path, *KEY, script) as command:
         command.until("run\n")
         put(agent, 1, 6)
         assert command.wait() == 1
         assert command.err.read_text() == "Error executing handler: exit status 4\n"
+
+
+@pytest.mark.parametrize("flag", ["-diff", "-skip-first", "-file"])
+def test_a_failed_call_is_retried_where_a_restart_would_lose_it(agent, tmp_path, flag):
+    put(agent, 0, 5)
+    script = "[ $CONSUL_INDEX = 5 ] || ! mkdir $OUT/tried && echo run $CONSUL_INDEX"
+    words = flag, *KEY, script
+    if flag == "-file":
+        watch = {"type": "key", "key": "w", "handler": script}
+        (tmp_path / "w.json").write_text(json.dumps({"watches": [watch]}))
+        words = (f"-file={tmp_path / 'w.json'}",)
+    with Command(tmp_path, *words) as command:
+        asked_from(agent, 5)
+        put(agent, 1, 6)
+        command.until("run 6\n")
+        assert command.end() == 0
+        assert command.err.read_text().count("Retrying the handler in ") == 1
+
+
+def test_a_reload_gives_a_failed_change_to_the_repaired_handler(agent, tmp_path):
+    def configure(handler):
+        watch = {"type": "key", "key": "w", "handler": handler}
+        (tmp_path / "w.json").write_text(json.dumps({"watches": [watch]}))
+
+    put(agent, 0, 5)
+    configure("false")
+    with Command(tmp_path, "-skip-first", f"-file={tmp_path / 'w.json'}") as command:
+        asked_from(agent, 5)
+        put(agent, 1, 6)
+        command.until("Retrying", command.err)
+        configure("echo run $CONSUL_INDEX")
+        command.reload()
+        command.until("run 6\n")
+
+
+@pytest.mark.parametrize("flags", [(), ("-skip-first",)])
+def test_a_failed_event_is_neither_retried_nor_fatal(agent, tmp_path, flags):
+    events = [
+        {"ID": f"00000000-0000-0000-0000-00000000000{n}", "Name": f"name{n}"}
+        for n in (1, 2)
+    ]
+    agent.put("/v1/event/list", [], index=5)
+    with Command(tmp_path, *flags, "-type=event", "grep -v name1") as command:
+        asked_from(agent, 5)
+        if not flags:
+            command.until("[]")
+        agent.put("/v1/event/list", events[:1], index=6)
+        command.until("Error executing handler", command.err)
+        agent.put("/v1/event/list", events, index=7)
+        command.until("name2")
+        assert command.end() == 0
+        assert "Retrying" not in command.err.read_text()
 
 
 # -- HTTP handlers ----------------------------------------------------------------
@@ -353,7 +405,7 @@ def test_an_error_of_the_handler_may_end_it(agent, tmp_path):
 def test_a_request_for_every_change(agent, tmp_path):
     put(agent, 0, 5)
     with Sink() as sink:
-        words = (f"-http-handler={sink.url}/hook?key=s3cret", *KEY)
+        words = (f"-http-handler={sink.url}/hook?key=s3cret", "-on-error=first", *KEY)
         with Command(tmp_path, *words) as command:
             method, path, headers, body = sink.until(1)
             assert (method, path) == ("POST", "/hook?key=s3cret")

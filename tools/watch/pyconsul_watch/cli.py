@@ -1,8 +1,8 @@
 """The ``pyconsul watch`` command, which prints data or runs a handler on each change.
 
 Its flags, output and exit codes follow the observed behaviour of ``consul watch`` in
-Consul 1.10.11. There is one deliberate difference. If a handler fails or hangs after
-the first result, the watch continues, unless ``-on-error`` says otherwise.
+Consul 1.10.11. Unlike Consul, it rejects a list that ACLs deny, and it continues after
+a failed call where a restart would lose changes or repeat events.
 """
 
 from __future__ import annotations
@@ -25,22 +25,16 @@ from pyconsul_client.advice import (
     omission,
     read_permission,
 )
-from pyconsul_client.blocking.trust import (
-    first_probes,
-    own_token,
-    probe_passes,
-    shows_token,
-)
+from pyconsul_client.blocking.trust import own_token, require_readable, shows_token
 from pyconsul_client.commandline import Command, Flags, WrongUsageError, did_you_mean
 from pyconsul_client.errors import (
     ApiError,
     ClientError,
-    HiddenError,
     OptionsError,
     SettingsError,
     ends_single_read,
 )
-from pyconsul_client.oneshot import READ_TIMEOUT, request
+from pyconsul_client.oneshot import READ_TIMEOUT, request, without_loop
 from pyconsul_client.options import Options, from_flags
 from pyconsul_support.formats.govalues import parse_bool
 from pyconsul_support.runtime.startup import loading
@@ -48,7 +42,16 @@ from pyconsul_support.system.terminal import hint
 from pyconsul_toolkit.watches.payload import shape
 from pyconsul_toolkit.watches.spec import Spec, make_spec
 
-from .flags import FLAGS, PARAMETERS, STATES, TYPES, check, output_of, timeouts_of
+from .flags import (
+    FLAGS,
+    PARAMETERS,
+    STATES,
+    TYPES,
+    check,
+    on_error_of,
+    output_of,
+    timeouts_of,
+)
 from .messages import (
     fail,
     fail_to_connect,
@@ -74,8 +77,9 @@ Usage: pyconsul watch [options] [child...]
   query. Some types need additional flags, such as -key for the key type. With
   -file, the watches and their handlers are read from files instead of flags.
 
-  If the child fails on the first result, the watch exits. Later failures
-  are reported and the watch continues; see -on-error.
+  If the child fails, the watch exits with status 1. With -diff, -skip-first
+  or -file, it retries the call instead. An event watch continues after its
+  first call, and does not retry; see -on-error.
 
       $ pyconsul watch -type=service -service=web ./handler.sh
       $ pyconsul watch -type=key -key=app/limit
@@ -143,9 +147,7 @@ def _run_single(
             return status
         output = output_of(flags)
         if not handled and output != "jsonl":
-            # Without -once, the command prints a hidden list as empty, as in Consul.
-            data = _fetch_once(spec, options, rejects_hidden=flags.switch("once"))
-            print(render(spec.type, data, output))
+            print(render(spec.type, _fetch_once(spec, options), output))
             return 0
     except ClientError as error:
         return fail_to_query(error, read_permission(spec.path))
@@ -277,11 +279,7 @@ def _from_files(flags: Flags) -> list[WatchPlan]:
 
 
 def _fetch_once(
-    spec: Spec,
-    options: Options,
-    sleep: Callable[[float], None] = time.sleep,
-    *,
-    rejects_hidden: bool,
+    spec: Spec, options: Options, sleep: Callable[[float], None] = time.sleep
 ) -> object:
     """Fetch the watched data once, without a blocking query.
 
@@ -290,9 +288,7 @@ def _fetch_once(
     failures = 0
     while True:
         try:
-            body = _get(
-                spec.path, options, tuple(spec.params), rejects_hidden=rejects_hidden
-            )
+            body = _get(spec.path, options, tuple(spec.params))
             return shape(spec.type, json.loads(body) if body is not None else None)
         except ValueError as error:
             raise ClientError(f"unexpected response: {error}") from error
@@ -317,14 +313,13 @@ def _send(options: Options, read: Request, timeout: float = READ_TIMEOUT) -> Rep
     return request("GET", target, options=options, timeout=timeout)
 
 
-def _get(
-    path: str, options: Options, query: Params = (), *, rejects_hidden: bool = False
-) -> bytes | None:
+def _get(path: str, options: Options, query: Params = ()) -> bytes | None:
+    async def probe(request: Request) -> Reply:
+        return _send(options, request)
+
     read = path, query
     status, headers, body = reply = _send(options, read)
-    for probe in first_probes(read, reply) if rejects_hidden else ():
-        if not probe_passes(*_send(options, probe)):
-            raise HiddenError
+    without_loop(require_readable(read, reply, probe, has_token=bool(options.token)))
     is_key = is_single_key(*read)
     kind = omission(headers, body, has_token=bool(options.token), is_key=is_key)
     if kind == ANONYMOUS:
@@ -356,14 +351,13 @@ def _watch(
         from .seen_events import SeenFile
 
     quiet, most = cast("tuple[float, float]", flags.value("debounce"))
-    word = cast("Literal['first', 'exit', 'continue']", flags.text("on-error"))
     parallel = cast(
         "Literal['join', 'replace', 'queue', 'drop']", flags.text("parallel")
     )
     how = WatchOptions(
         once=flags.switch("once"),
         skip_first=flags.switch("skip-first"),
-        on_error=word or ("continue" if reload else "first"),
+        on_error=on_error_of(flags),
         quiet=quiet,
         most=most,
         diff=flags.switch("diff"),
@@ -378,6 +372,7 @@ def _watch(
     setup = Setup(
         options=options,
         how=how,
+        on_event_error=on_error_of(flags, has_events=True),
         timeout=timeouts_of(flags).command,
         named=reload is not None,
         poll_interval=flags.seconds("poll-interval"),

@@ -25,6 +25,7 @@ from pyconsul_client.errors import OptionsError
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from pyconsul_toolkit.watches.plans import HandlerTimeouts
+    from pyconsul_toolkit.watches.watcher import OnError
 
 STATES = ("any", "passing", "warning", "critical")
 PARAMETERS = ("key", "prefix", "service", "state", "name", "filter", "query", "peer")
@@ -39,6 +40,7 @@ TYPES = [
     "query",
 ]
 _OUTPUTS = ("json", "jsonl", "yaml", "table")
+_ON_ERROR: tuple[OnError, ...] = ("exit", "retry", "continue", "first")
 
 
 def _debounce(text: str) -> tuple[float, float]:
@@ -127,11 +129,12 @@ _HANDLING = (
     ),
     Flag(
         "on-error",
-        "What to do if the handler fails. 'exit' stops the watch with status 1, and "
-        "'continue' keeps watching. 'first' stops the watch only if the handler "
-        "fails on the first result. The default is 'first', except that -file makes "
-        "it 'continue'.",
-        one_of("first", "exit", "continue"),
+        "What to do if the handler fails. 'exit' stops the watch with status 1. "
+        "'retry' repeats the call with backoff, and 'continue' waits for the next "
+        "change. 'first' exits if the first call fails, and otherwise continues. The "
+        "default is 'exit', or 'retry' with -diff, -skip-first or -file. For events, "
+        "it is 'first', or 'continue' with -file.",
+        one_of(*_ON_ERROR),
     ),
     Flag(
         "state-file",
@@ -205,6 +208,18 @@ def output_of(flags: Flags) -> str:
     if len(chosen) > 1:
         raise OptionsError("-output and -format are aliases but have different values")
     return chosen.pop() if chosen else "json"
+
+
+def on_error_of(flags: Flags, *, has_events: bool = False) -> OnError:
+    """Return what follows a failed call in a watch for data, or in one for events."""
+    for word in _ON_ERROR:
+        if word == flags.text("on-error"):
+            return word
+    if has_events:  # Both a restart and a retry would repeat events.
+        return "continue" if flags.many("file") else "first"
+    # A restart would lose the change or stop the other watches.
+    must_stay = flags.switch("diff") or flags.switch("skip-first") or flags.many("file")
+    return "retry" if must_stay else "exit"
 
 
 def timeouts_of(flags: Flags) -> HandlerTimeouts:

@@ -23,7 +23,7 @@ from pyconsul_toolkit.watches.handlers import CommandHandler
 from pyconsul_toolkit.watches.http_handler import RequestHandler
 from pyconsul_toolkit.watches.payload import dumps
 from pyconsul_toolkit.watches.runner import Watches
-from pyconsul_toolkit.watches.watcher import Watcher, WatchOptions
+from pyconsul_toolkit.watches.watcher import OnError, Watcher, WatchOptions
 
 from .json_lines import LineHandler, standard_output
 from .messages import stopped_status
@@ -49,6 +49,8 @@ class Setup(msgspec.Struct, frozen=True, kw_only=True):
     token.
     """
     how: WatchOptions
+    on_event_error: OnError
+    """Replaces ``how.on_error`` in a watch for events."""
     timeout: float
     """The timeout of a handler command in seconds."""
     named: bool = False
@@ -57,6 +59,12 @@ class Setup(msgspec.Struct, frozen=True, kw_only=True):
     """Seconds between two executions of a prepared query."""
     seen: SeenFile | None = None
     """The state file that records handled events."""
+
+    def options_of(self, plan: WatchPlan) -> WatchOptions:
+        """Return the options of one watch."""
+        if plan.type != "event":
+            return self.how
+        return msgspec.structs.replace(self.how, on_error=self.on_event_error)
 
 
 def format_watch_error(name: str, error: ClientError, delay: float) -> str:
@@ -150,7 +158,7 @@ class _Command:
         return Watcher(
             plan,
             handler,
-            setup.how,
+            setup.options_of(plan),
             _StderrReporter(plan, setup.named, self._say),
             slot=slot,
             poll_interval=setup.poll_interval,
@@ -179,7 +187,7 @@ class _Command:
             self._end()
         if not ok:
             self.status = 1
-            if self._setup.how.on_error == "exit":
+            if self._setup.options_of(plan).on_error == "exit":
                 self._end()
 
     def _end(self) -> None:

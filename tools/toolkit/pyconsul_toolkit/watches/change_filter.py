@@ -174,7 +174,7 @@ class ChangeFilter:
         return _diff_call(after.index, diff, before.first)
 
     def resume(self, other: ChangeFilter) -> None:
-        """Omit the user events that the filter of a replaced watch has handled."""
+        """Continue a replaced watch: skip no first result, but its handled events."""
         if other.has_initial_result or other._resumed:
             self._resumed, self._skip_first = True, False
             self._seen_ids |= {

@@ -66,7 +66,7 @@ class Watches:
         for plan, watch in zip(plans, kept, strict=True):
             if watch is None:
                 watch = _Running(plan, self._make(plan))
-                if plan.type == "event" and (replaced := _take(left, plan, _request)):
+                if replaced := _take(left, plan, _request):
                     watch.watcher.resume(replaced.watcher)
                 self._group.start_soon(self._run, watch)
             elif watch.plan != plan:

@@ -6,13 +6,14 @@ changes that arrive while the handler is running lead to one further invocation 
 latest data. No user event is lost, because that invocation gets all events since the
 previous invocation.
 
-A watch with a diff or with stored event IDs advances its position only when a handler
-succeeds. Other watches do not repeat a failed invocation, as in Consul.
+A watch that retries, or has a diff or stored event IDs, advances its position only when
+a handler succeeds. Other watches do not repeat a failed invocation, as in Consul.
 """
 
 from __future__ import annotations
 
 import math
+import random
 from collections import deque
 from typing import TYPE_CHECKING, Any, Literal, Protocol, runtime_checkable
 
@@ -25,6 +26,7 @@ from pyconsul_client.advice import (
     is_unknown_token,
     read_permission,
 )
+from pyconsul_client.backoff import Backoff
 from pyconsul_client.blocking.trust import Trust, probe_passes, probes_for
 from pyconsul_client.errors import ClientError, ends_single_read
 from pyconsul_client.queries import Kind, Query
@@ -45,6 +47,10 @@ if TYPE_CHECKING:
 
 QUEUE_MAX = Limit(1000, "watch_changes")
 """Changes queued for a watch handler; at the limit, the last two are merged."""
+RETRY_BASE_S, RETRY_CAP_S = 1.0, 60.0
+"""The first and the longest delay before a failed invocation is repeated."""
+
+type OnError = Literal["exit", "retry", "continue", "first"]
 
 
 class WatchOptions(msgspec.Struct, frozen=True, kw_only=True):
@@ -57,12 +63,14 @@ class WatchOptions(msgspec.Struct, frozen=True, kw_only=True):
     """Whether to stop after the first result, or after a non-retryable error."""
     skip_first: bool = False
     """Whether to skip the handler for the initial result."""
-    on_error: Literal["first", "exit", "continue"] = "continue"
-    """Which handler failures stop the watch.
+    on_error: OnError = "continue"
+    """What follows a failure of the handler.
 
-    ``first`` stops it only if the first invocation fails, ``exit`` on any failure, and
-    ``continue`` never. A failure on the initial result usually means that the handler
-    is missing or broken, which the user must notice immediately.
+    - ``exit`` stops the watch.
+    - ``retry`` repeats the invocation with backoff, until a change replaces it.
+    - ``continue`` waits for the next change.
+    - ``first`` stops the watch only if the first invocation fails, which usually means
+      that the handler is missing or broken.
     """
 
     def stops_on_failure(self, first: bool) -> bool:
@@ -184,6 +192,7 @@ class Watcher:
             blocking=plan.type != "query",
             monotonic=plan.type != "event",
         )
+        self._is_for_events = plan.type == "event"
         self._handler = handler
         self._options = how
         self._reports = reports
@@ -197,6 +206,9 @@ class Watcher:
         self._waiting: deque[tuple[int, Any, Trust]] = deque()
         self._next_call: Invocation | None = None
         self._failed_call: Invocation | None = None
+        self._backoff = Backoff(RETRY_BASE_S, RETRY_CAP_S, random.random)
+        self._retry_at = math.inf
+        """When ``_failed_call`` is repeated without a further change."""
         self._between_calls: anyio.CancelScope | None = None
         self.must_reconnect = False
         """Whether ``watch`` must be called again; the caller then resets this."""
@@ -242,6 +254,7 @@ class Watcher:
                         self.must_reconnect = False
                         # A handler that the stop signal has killed is not a failure.
                         return ok or self._stopping
+                    self._plan_retry(ok)
             except _FinishedError as finished_error:
                 return finished_error.ok
         return True
@@ -253,8 +266,13 @@ class Watcher:
             self._between_calls.cancel()
 
     def resume(self, other: Watcher) -> None:
-        """Omit the user events that the replaced watch ``other`` has handled."""
-        self._filter.resume(other._filter)
+        """Continue the replaced watch ``other``, which has the same query.
+
+        Its handled events are omitted, and its unhandled change is not skipped.
+        """
+        is_behind = other.is_handling or other._failed_call is not None
+        if self._is_for_events or is_behind:
+            self._filter.resume(other._filter)
 
     @property
     def is_handling(self) -> bool:
@@ -291,11 +309,24 @@ class Watcher:
         self.release()
         await self._handler.aclose()
 
+    def _plan_retry(self, ok: bool) -> None:
+        if ok:
+            self._backoff.reset()
+        elif self._options.on_error == "retry" and not self._stopping:
+            delay = self._backoff.next_delay()
+            self._retry_at = anyio.current_time() + delay
+            self._reports.wrong(f"Retrying the handler in {delay:.1f}s")
+
     async def _next(self) -> Invocation:
-        """Wait for the next change; raise _FinishedError if the watch must stop."""
+        """Wait for a change or a retry; raise _FinishedError if the watch must stop."""
         while True:
             while self._is_paused or not (self._waiting or self._fatal_error):
-                await self._change()
+                retry_at = math.inf if self._is_paused else self._retry_at
+                if self._failed_call is not None and anyio.current_time() >= retry_at:
+                    call, self._failed_call = self._failed_call, None
+                    return call
+                with anyio.CancelScope(deadline=retry_at):
+                    await self._change()
             if self._fatal_error is not None:
                 self._reports.wrong(f"Error querying Consul agent: {self._fatal_error}")
                 raise _FinishedError(False)
@@ -395,6 +426,7 @@ class Watcher:
         invocation was for the watch's initial result.
         """
         done: HandlerResult | None = None
+        self._retry_at = math.inf
         if self._failed_call is not None:
             call, self._failed_call = self._filter.join(self._failed_call, call), None
         if self._options.parallel == "replace" and not self._options.once:
@@ -406,7 +438,9 @@ class Watcher:
                     call = self._filter.join(call, after)
         else:
             done = await self._call(call)
-        if self._options.parallel == "drop":
+        is_retried = done.reason and self._options.on_error == "retry"
+        # A retry must not apply data that is already outdated.
+        if self._options.parallel == "drop" and not is_retried:
             self._drop()
             self._persist_events()
         self._reports.handled(done)
@@ -449,7 +483,9 @@ class Watcher:
             done = await self._handler.call(call)
         finally:
             self._idle.set()
-        if done.reason and (self._options.diff or self._slot is not None):
+        how = self._options
+        keeps_failed = how.on_error == "retry" or how.diff or self._slot is not None
+        if done.reason and keeps_failed:
             self._failed_call = msgspec.structs.replace(call, first=False)
             return done
         # Record this before a task that waits in ``stop`` can cancel us.
