@@ -22,6 +22,7 @@ from ..api.kv_history import (
     Point,
 )
 from ..api.query import PreparedQuery, PreparedQueryResult
+from ..arguments import NO_CAS
 from ..caller import CLIENT_TIMEOUT, PLAIN, Found, Page, Read
 from ..client import Client
 from ..locks import LockRules
@@ -355,7 +356,7 @@ class SyncConfigApi(Group):
         self,
         entry: Mapping[str, Any],
         *,
-        cas: int | None = None,
+        cas: int = NO_CAS,
         dc: str = "",
         timeout: float | None = None,
     ) -> bool:
@@ -370,7 +371,7 @@ class SyncConfigApi(Group):
         kind: str,
         name: str,
         *,
-        cas: int | None = None,
+        cas: int = NO_CAS,
         dc: str = "",
         timeout: float | None = None,
     ) -> bool:
@@ -637,7 +638,7 @@ class SyncKVApi(Group):
         value: bytes | str,
         *,
         flags: int = 0,
-        cas: int | None = None,
+        cas: int = NO_CAS,
         acquire: str = "",
         release: str = "",
         ttl: float | None = None,
@@ -669,7 +670,7 @@ class SyncKVApi(Group):
         key: str,
         *,
         recurse: bool = False,
-        cas: int | None = None,
+        cas: int = NO_CAS,
         dc: str = "",
         timeout: float | None = None,
     ) -> bool:
@@ -696,7 +697,7 @@ class SyncOverrideApi(Group):
         remove_tags: Sequence[str] = (),
         weight: int = 0,
         reason: str = "",
-        cas: int | None = None,
+        cas: int = NO_CAS,
         dry_run: bool = False,
         dc: str = "",
         timeout: float | None = None,
@@ -724,7 +725,7 @@ class SyncOverrideApi(Group):
         self,
         name: str,
         *,
-        cas: int | None = None,
+        cas: int = NO_CAS,
         dry_run: bool = False,
         dc: str = "",
         timeout: float | None = None,
