@@ -197,7 +197,7 @@ def test_unknown_paths_keep_their_keys(cluster, source, sync):
     assert "d/web.yaml has no data" in sync("-expand", "-prune", status=1)
     assert cluster.values() == before
     write(source, {"web.yaml": "{}", "later.yaml": "# Nothing yet.\n", "b.orig": ""})
-    output = sync("-expand", "-prune", "-exclude=secrets.yaml")
+    output = sync("-expand", "-prune", "-exclude=secrets.yaml", "-max-deletes=2")
     assert "Warning: b.orig looks like a backup" in output
     assert cluster.values() == {"secrets/key": b"k", "b": b""}
 
@@ -247,8 +247,62 @@ def test_deleting_most_of_a_prefix_needs_consent(cluster, source, sync, monkeypa
     assert "MOST" not in sync("-undo")
     assert "MOST" not in on_terminal("", "-allow-mass-delete")
     sync("-undo")
-    assert warning in sync("-prune")
+    entries = cluster.entries()
+    assert "-max-deletes=90" in sync("-prune", status=1)
+    assert cluster.entries() == entries
+    assert warning in sync("-prune", "-max-deletes=90")
     assert list(cluster.values()) == ["README"]
+
+
+def test_a_pipeline_deletes_half_of_a_prefix_without_a_flag(cluster, source, sync):
+    write(source, dict.fromkeys("abcd", "1"))
+    sync()
+    write(source, dict.fromkeys("ab"))
+    sync("-prune")
+    assert list(cluster.values()) == ["c", "d"]
+
+
+def test_watch_blocks_deleting_most_of_a_prefix(cluster, source, sync, tmp_path):
+    def publish(files):
+        (release := tmp_path / "".join(files)).mkdir()
+        write(release, files)
+        (tmp_path / "next").symlink_to(release)
+        os.replace(tmp_path / "next", tmp_path / "current")
+
+    def watching():
+        return cluster.running("kv sync", "-watch", "-prune", "current", "apps")
+
+    def wait_for(values):
+        eventually(cluster.values, values.__eq__)
+
+    values = dict.fromkeys("abcde", b"1")
+    publish(dict.fromkeys("abcde", "1"))
+    with watching() as process:
+        wait_for(values)
+        publish({"a": "2", "f": "2"})
+        wait_for(values := values | {"a": b"2", "f": b"2"})
+        eventually(lambda: "refusing to delete 4 of" in process.log())
+        publish(dict.fromkeys("afxyz", "3"))
+        wait_for(values := values | {"a": b"3", "f": b"3"})
+        eventually(lambda: "3 new keys must also wait" in process.log())
+    cluster.put("a", b"edited")
+    with watching() as process:
+        wait_for(values)
+        write(source, dict.fromkeys("afxyz", "3"))
+        sync("-prune", "-max-deletes=4")
+        eventually(lambda: "the sync has resumed" in process.log())
+        assert cluster.values() == dict.fromkeys("afxyz", b"3")
+
+
+def test_watch_reports_a_locked_key_until_it_is_released(cluster, source):
+    session = cluster.call("PUT", "session/create", {"Checks": []})["ID"]
+    cluster.put(f"held?acquire={session}", b"old")
+    (source / "held").write_text("new")
+    with cluster.running("kv sync", "-watch", "d", "apps") as process:
+        eventually(lambda: "are locked and were not changed" in process.log())
+        cluster.call("PUT", f"session/destroy/{session}")
+        eventually(lambda: "the sync has resumed" in process.log())
+        assert cluster.values() == {"held": b"new"}
 
 
 def recorded(cluster, key="service/kv-sync/apps/commit"):

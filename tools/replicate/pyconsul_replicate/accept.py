@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from pyconsul_client.errors import ClientError
-from pyconsul_support.platform import console
 from pyconsul_support.system.terminal import printable
 
 from .base_job import BaseJob, BlockedDeletes
@@ -32,9 +31,7 @@ async def accept_deletes(jobs: Sequence[BaseJob], *, is_confirmed: bool) -> bool
     if not (total := sum(len(group.deletes) for group in groups)):
         terminal.show("No deletes are blocked.")
         return True
-    if not is_confirmed and not (
-        console.is_interactive() and await terminal.confirm(f"Delete {total} keys?")
-    ):
+    if not is_confirmed and not await terminal.confirm(f"Delete {total} keys?"):
         terminal.show(f"Nothing was deleted. Add -yes to delete these {total} keys.")
         return False
     deleted = sum([await _delete(group) for group in groups])

@@ -96,7 +96,8 @@ _FLAGS = (
     Flag(
         "max-deletes",
         "Maximum number of keys that -prune can delete. The default is 100 or a tenth "
-        "of the prefix, whichever is larger.",
+        "of the prefix, whichever is larger. Without this flag, deleting more than "
+        "half of the prefix also needs a confirmation on a terminal.",
         UINT,
     ),
     Flag("prune", "Delete the keys that have no file.", BOOL),
@@ -270,7 +271,9 @@ async def _run_job(flags: Flags) -> int:
         return await _wait_for_rollouts(flags, job) if flags.many("wait-rollout") else 0
     if flags.switch("check"):
         return DRIFT
-    raise ClientError("the keys marked with ! are locked and were not changed")
+    from .job import LOCKED
+
+    raise ClientError(LOCKED)
 
 
 async def _run_mode(flags: Flags, job: SyncJob) -> bool:

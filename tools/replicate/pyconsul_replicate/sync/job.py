@@ -30,6 +30,7 @@ from .terminal import Terminal
 MAX_PASSES = 5
 IN_FLIGHT = 4
 """The number of concurrent transactions, which share the servers' disk writes."""
+LOCKED = "the keys marked with ! are locked and were not changed"
 Stored = Mapping[str, Entry]
 Kept = Mapping[str, str]
 """The keys without a file that a plan keeps, each with the reason."""
@@ -73,8 +74,8 @@ class SyncJob:
         self._last_report = ""
         self._blocked = ""
         self._warnings: list[str] = []
-        self._asks = not settings.check
-        """Whether a large deletion needs consent. A watch asks only at its start."""
+        self._asks = terminal.has_user and not settings.check
+        """Whether a user decides on a large deletion. A watch asks only at first."""
         self._prunable = 0
         """The number of stored keys that are present or absent at the source."""
         self._last_commit: tuple[str, str] | None = None
@@ -172,9 +173,29 @@ class SyncJob:
             source_keys=len(wanted),
             destination_keys=len(stored),
         )
+        deletes = len(planned.deletes)
+        if self._needs_consent(deletes) and not (self._asks or settings.check):
+            self._blocked = self._blocked or (
+                f"refusing to delete {self._share(deletes)}; check the source and the "
+                f"prefix, or permit it with -max-deletes={deletes}"
+            )
+            # New keys must not dilute the share, or the next run would delete.
+            added = sum(not write.index for write in planned.writes)
+            if settings.watch and not _is_most(deletes, self._prunable + added):
+                planned.writes = [write for write in planned.writes if write.index]
+                self._blocked += f"; {_count(added, 'new key')} must also wait"
         if self._blocked and settings.watch:
             planned.deletes = []  # Other drift is still repaired.
         return planned, kept
+
+    def _needs_consent(self, deletes: int) -> bool:
+        rules = self.settings.rules
+        is_permitted = rules.allow_mass_delete or rules.max_deletes is not None
+        return _is_most(deletes, self._prunable) and not is_permitted
+
+    def _share(self, deletes: int) -> str:
+        prefix = self.settings.prefix or "/"
+        return f'{deletes} of {self._prunable} synced keys under "{prefix}"'
 
     def _prune(
         self, snapshot: Snapshot, extra: list[Delete], stored: Stored
@@ -234,14 +255,14 @@ class SyncJob:
 
     async def _confirm(self, deletes: int) -> None:
         """Warn if a sync deletes most of the prefix; raise if the user declines."""
-        rules, total = self.settings.rules, self._prunable
-        if rules.allow_mass_delete or not 1 < deletes <= total < 2 * deletes:
+        rules = self.settings.rules
+        if rules.allow_mass_delete or not _is_most(deletes, self._prunable):
             return
         self._terminal.warn(
-            f"THIS RUN DELETES MOST OF THE PREFIX: {deletes} of {total} synced keys "
-            f'under "{self.settings.prefix or "/"}". Check the source and the prefix.'
+            f"THIS RUN DELETES MOST OF THE PREFIX: {self._share(deletes)}. "
+            "Check the source and the prefix."
         )
-        asks = self._asks and rules.max_deletes is None
+        asks = self._asks and self._needs_consent(deletes)
         if asks and not await self._terminal.confirm(f"Delete {deletes} keys?"):
             raise ClientError(
                 "the deletes were not confirmed; -allow-mass-delete skips the question"
@@ -327,6 +348,10 @@ class SyncJob:
             self.applied += len(batch)
             self._recent.add(sum(not isinstance(step, Write) for step in batch))
         return not failed
+
+
+def _is_most(deletes: int, total: int) -> bool:
+    return 1 < deletes <= total < 2 * deletes
 
 
 def _describe(

@@ -24,10 +24,15 @@ class Terminal:
         """Print a warning."""
         print(printable(f"Warning: {text}"), file=sys.stderr, flush=True)
 
+    @property
+    def has_user(self) -> bool:
+        """Whether ``confirm`` can ask a user."""
+        return console.is_interactive()
+
     async def confirm(self, question: str) -> bool:
-        """Return the user's answer, or ``True`` if there is no user to ask."""
-        if not console.is_interactive():
-            return True
+        """Return the user's answer, or ``False`` if there is no user to ask."""
+        if not self.has_user:
+            return False
         print(printable(f"{question} [y/N] "), end="", file=sys.stderr, flush=True)
         try:
             answer = await asyncio.wait_for(console.read_line(), ANSWER_TIMEOUT_S)

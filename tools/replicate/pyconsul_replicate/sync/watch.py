@@ -13,7 +13,7 @@ from pyconsul_support.runtime.daemon import Daemon, background
 from pyconsul_support.runtime.logger import ToolLogger
 
 from ..errors import IncompletePassError
-from .job import SyncJob
+from .job import LOCKED, SyncJob
 from .presence import Presence
 from .snapshot import BusyError, Snapshot, Source
 
@@ -100,7 +100,8 @@ class SyncWatch:
                     if error := run.exception():
                         self._logger.error(str(error))
                 raise
-            run.result()
+            if not run.result():
+                raise IncompletePassError(LOCKED)
 
     def _log(self, error: ClientError, log: Callable[[str], object]) -> None:
         if str(error) != self._last_error:
