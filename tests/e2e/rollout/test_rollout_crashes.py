@@ -172,6 +172,7 @@ def test_the_status_names_a_crashed_host_until_it_recovers(agent, start, rollout
     assert "its child failed on web2" in status.stderr
     assert "web2 crashed - the child exited" in " ".join(status.stdout.split())
     assert "crashed hosts, unless they have been replaced" in status.stdout
+    assert rollout("wait").returncode == 0
 
     crashed.start()
     assert crashed.wait() == 3
@@ -186,13 +187,16 @@ def test_the_status_names_a_crashed_host_until_it_recovers(agent, start, rollout
     assert not record.get("Session")
     put(agent, app__MODE="two")
     wait = rollout("wait")
-    assert (wait.returncode, "failed on web2" in wait.stdout) == (0, True)
+    assert (wait.returncode, "failed on web2" in wait.stdout) == (4, True)
+    assert "1 of 1 hosts run the change" in wait.stderr
+    assert "keeps crashing on web2" in wait.stderr
 
     crashed.repair()
     until("no record", lambda: not crash_records(agent))
     status = rollout("status")
     assert (status.returncode, status.stderr) == (0, "")
     assert "complete, 2 of 2" in status.stdout
+    assert rollout("wait").returncode == 0
 
 
 def test_the_record_of_a_replaced_host_expires(agent, start, rollout):
