@@ -146,9 +146,11 @@ def test_a_daemon_that_refuses_says_so(world: World, tmp_path: Path) -> None:
         world.one.put("open/b", "1")
         until(lambda: world.two.pairs("open/b") == {"": "1"})
         assert world.two.pairs("open/a") == {"": "right"}
-        shown = good("status", f"-status-addr=127.0.0.1:{made.port}")
-        assert "conflicts open" in shown
-        assert "1 keys changed at both sides" in shown
+        address = f"-status-addr=127.0.0.1:{made.port}"
+        done = run("status", address)
+        assert (done.returncode, "conflicts open" in done.stdout) == (14, True)
+        assert "1 keys changed at both sides" in done.stdout
+        assert run("status", address, "-format=json").returncode == 14
         world.one.put("open/a", "right")
         seen = made.status()
         until(lambda: seen.update(made.status()) or not seen["open_conflicts"])

@@ -399,6 +399,82 @@ def test_a_wholly_hidden_source_is_an_error(scenario):
         assert len(await destination.keys()) == 10
 
 
+async def hide(site, *names):
+    await site.restrict(*names)
+    for name in names:
+        await site.put(name)
+
+
+@both_modes
+@pytest.mark.parametrize(
+    ("hidden", "flags", "status"),
+    [
+        ("secret/a", "", 14),
+        ("secret/a", "-exclude=app/tmp/", 14),
+        ("secret/a secret/b/c", "-exclude=app/secret/ -exclude=app/tmp/", 0),
+        ("secret/a", "-exclude=app/secret/a -exclude=app/sec", 0),
+        ("secret/a", "-exclude-match=app/secret/*", 0),
+        ("secret/a sé/a", "-exclude=app/secret/ -exclude=app/sé", 0),
+        ("secret/a other/a", "-exclude=app/secret/", 14),
+        ("secret/a secrets", "-exclude=app/secret/", 14),
+        ("secret/a 1/a", "-exclude=app/secret/", 14),
+    ],
+)
+def test_hidden_keys_fail_a_run_unless_excluded(scenario, mode, hidden, flags, status):
+    @scenario(mode, *flags.split())
+    async def _(world, source, destination):
+        await hide(source, *hidden.split())
+        await source.put("new")
+        assert await world.run("-once") == status
+        assert ("skip them with -exclude" in world.last_log) == bool(status)
+        assert "new" in await destination.keys()
+        assert await world.run("-verify") == (2 if status else 0)
+
+
+@both_modes
+def test_a_daemon_is_unhealthy_while_keys_are_hidden(scenario, mode):
+    @scenario(mode, "-exclude=app/secret/")
+    async def _(world, source, destination):
+        daemon = world.daemon()
+        await asyncio.sleep(2)
+        await hide(source, "secret/a")
+        await asyncio.sleep(2)
+        assert (daemon.health, daemon.counters.partly_hidden) == ("ok", False)
+        await hide(source, "secret/a", "forgotten")
+        await asyncio.sleep(100)
+        await source.put(1, "edited")
+        await asyncio.sleep(2)
+        assert 'ACLs hide keys under "app/"' in daemon.health
+        assert (await destination.keys())["1"] == (await source.keys())["1"]
+        await source.restrict("secret/a")
+        await asyncio.sleep(100)
+        assert daemon.health == "ok"
+        assert "forgotten" in await destination.keys()
+
+
+def test_two_way_replication_judges_both_sides_but_no_sibling(scenario):
+    @scenario("-conflict=refuse", "-exclude=app/secret/")
+    async def _(world, source, destination):
+        await source.call("PUT kv/app2/unreadable", 1)
+        await hide(destination, "secret/a")
+        assert await world.run("-once") == 0
+        await hide(destination, "secret/a", "forgotten")
+        assert await world.run("-once") == 14
+
+
+def test_neither_the_first_pass_nor_a_wait_is_a_fault(scenario):
+    @scenario()
+    async def _(world, source, destination):
+        daemon = world.daemon("-wait=10m:20m")
+        (row,) = json.loads(daemon.runner.page("/status")[2])
+        assert (row["fault"], daemon.health[-6:]) == ("", "behind")
+        await asyncio.sleep(2)
+        await source.put("new")
+        await asyncio.sleep(500)
+        assert "new" not in await destination.keys()
+        assert daemon.health == "ok"
+
+
 def test_an_earlier_status_key_without_a_datacenter_is_continued(scenario):
     @scenario("-conflict=refuse")
     async def _(world, source, destination):

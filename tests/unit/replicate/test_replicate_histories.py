@@ -195,8 +195,9 @@ class History:
         if not self.hidden:
             assert is_healthy == is_equal == (not different), different
         assert not (is_equal and different)
-        # A token can deliberately see only a part, but no copy may be outdated.
-        assert not (is_healthy and different - (self.hidden - set(self.common)))
+        assert not (
+            is_healthy and different - (self.world.destination.hidden - {*here})
+        )
         return is_healthy
 
 

@@ -10,10 +10,10 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import KW_ONLY, dataclass
 from typing import Any, NamedTuple
 
-from pyconsul_client.blocking.trust import Trust
 from pyconsul_client.errors import ClientError
 from pyconsul_replicate.delete_guard import Decision, DeleteGuard
 from pyconsul_replicate.errors import IncompletePassError, write_error
+from pyconsul_replicate.hidden_keys import HiddenKeys
 from pyconsul_replicate.model import PrefixMapping, Rules
 from pyconsul_replicate.plan import Delete, KeyFilter
 from pyconsul_replicate.report import HEARTBEAT_S, Counters, JobSettings
@@ -49,6 +49,17 @@ class BaseJob(ABC):
     def __post_init__(self) -> None:
         self.counters = Counters(behind_since=time.time())
         self.key_filter = KeyFilter(self.pair, self.rules)
+        pair, skipped = self.pair, self.key_filter.skipped_prefixes()
+        # An exclude that covers the whole source also covers the whole destination.
+        mapped = (
+            pair.to_destination(prefix)
+            for prefix in skipped
+            if prefix.startswith(pair.source) or pair.source.startswith(prefix)
+        )
+        self._hidden_keys = (
+            HiddenKeys(self.source, pair.source, skipped),
+            HiddenKeys(self.destination, pair.destination, mapped),
+        )
         self.guards: Sequence[DeleteGuard] = ()
         self._datacenters = (self.pair.datacenter, "")
         self._unwritable: dict[str, str] = {}
@@ -90,19 +101,17 @@ class BaseJob(ABC):
             self._warnings.add(text)
             self.logger.warn(text)
 
-    def _shows_hidden(self, listings: Sequence[Listing]) -> bool:
+    async def _hidden_problems(self, *listings: Listing) -> list[str]:
+        """Describe the hidden keys of the source, and of the destination if given."""
+        sides = zip(self._hidden_keys, listings, strict=False)
+        return [text for side, found in sides if (text := await side.problem(found))]
+
+    async def _shows_hidden(self, listings: Sequence[Listing]) -> bool:
         """Print each side that has hidden keys; return whether there is one."""
-        sides = (
-            (self.source, self.pair.source),
-            (self.destination, self.pair.destination),
-        )
-        for listing, (store, root) in zip(listings, sides, strict=True):
-            if listing.trust is not Trust.COMPLETE:
-                self.show(
-                    f"! {root or '/'} (not fully compared: the token needs key:read on "
-                    f"all of its keys at {store.agent.name})"
-                )
-        return any(listing.trust is not Trust.COMPLETE for listing in listings)
+        problems = await self._hidden_problems(*listings)
+        for text in problems:
+            self.show(f"! not fully compared: {text}")
+        return bool(problems)
 
     def _report(self, decisions: Sequence[Decision], *others: str) -> None:
         """Record a pass's outcome; raise IncompletePassError if it has problems."""

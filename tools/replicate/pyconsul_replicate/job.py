@@ -89,6 +89,9 @@ class Job(BaseJob):
             f"{self.settings.status_dir.strip('/')}/{self.pair.status_name}",
         )
         self._last_pass = LastPass(self.destination.agent.name, self._stored.key)
+        self.is_filtered = False
+        """Whether ACLs removed keys from the last full listing of the source."""
+        self._hidden: list[str] = []
         self._decision = Decision()
         self._warn = Warner(self.logger, self.rules)
         self._filtered_out: set[str] = set()
@@ -145,7 +148,7 @@ class Job(BaseJob):
         found = await self._compare(consistent=True)
         planned = found.planned
         self._print_plan(planned, found.held)
-        is_hidden = self._shows_hidden((found.source, found.destination))
+        is_hidden = await self._shows_hidden((found.source, found.destination))
         # A locked copy that differs from its source key is a difference.
         if is_hidden or planned.changes or set(planned.locked) - set(planned.absent):
             return False
@@ -160,7 +163,7 @@ class Job(BaseJob):
         """
         found = await self._compare()
         self._print_plan(found.planned, found.held)
-        self._shows_hidden((found.source, found.destination))
+        await self._shows_hidden((found.source, found.destination))
         for problem in (await self._decide(found)).problems():
             self.show(f"# {problem}")
         return not found.planned.changes
@@ -181,7 +184,7 @@ class Job(BaseJob):
     async def sync(self) -> None:
         """Make the destination match the source, with as many full passes as needed.
 
-        Raises IncompletePassError if deletes were blocked or keys were skipped.
+        Raises IncompletePassError if deletes were blocked, or keys skipped or hidden.
         """
         for _ in range(MAX_PASSES):
             if await self._pass():
@@ -212,7 +215,9 @@ class Job(BaseJob):
         counters.source_keys = len(self.source_keys)
         counters.source_index = index
         counters.skipped_locked = len(planned.locked)
-        counters.partly_hidden = source.trust is not Trust.COMPLETE
+        self.is_filtered = source.is_filtered
+        self._hidden = await self._hidden_problems(source)
+        counters.partly_hidden = bool(self._hidden)
         self._decision = decision = await self._decide(found)
         old = self._stored.status
         status = Status(
@@ -245,7 +250,7 @@ class Job(BaseJob):
             self._last_pass.save(status.newest, started_at)
         counters.waiting_deletes = self.guard.waiting
         counters.caught_up(index)
-        self._report([decision])
+        self._report([decision], *self._hidden)
         return True
 
     async def hand_over(self, *, has_standby: bool) -> None:
@@ -320,7 +325,7 @@ class Job(BaseJob):
         counters.source_index = status.source_index
         counters.waiting_deletes = self.guard.waiting
         try:
-            self._report([self._decision])
+            self._report([self._decision], *self._hidden)
         except IncompletePassError as error:
             self.log_incomplete(error)
         return True

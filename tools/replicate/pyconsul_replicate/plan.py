@@ -7,6 +7,7 @@ deletes can lose data, :func:`exceeded_limit` limits them.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Mapping
 
 import msgspec
@@ -122,6 +123,12 @@ class KeyFilter:
         if key.startswith(self.rules.excludes):
             return False
         return self._matches is None or not self._matches(key)
+
+    def skipped_prefixes(self) -> list[str]:
+        """Return prefixes of source keys of which none is replicated."""
+        globs = (re.fullmatch(r"(?!re:)([^*?[]*)\*+", p) for p in self.rules.patterns)
+        plain = (glob[1] for glob in globs if glob)
+        return [*self.rules.excludes, *plain, *self._reserved_prefixes]
 
     def manages(self, key: str) -> bool:
         """Return whether a destination key maps to a source key that is replicated."""

@@ -41,7 +41,7 @@ class Counters(msgspec.Struct, kw_only=True):
     skipped_locked: int = 0
     unwritable_keys: int = 0
     partly_hidden: bool = False
-    """Whether ACLs hid keys during or since the last full pass."""
+    """Whether ACLs hid keys that are not excluded from the last full pass."""
     problem: str = ""
     """Why the last full pass was incomplete."""
     failure: str = ""

@@ -122,6 +122,7 @@ class Runner:
         more = f", {refused} deletes refused" if refused else ""
         more += f", {opened} conflicts open" if opened else ""
         more += f", {unwritable} keys not writable" if unwritable else ""
+        more += ", ACLs hide keys" if any(c.partly_hidden for c in counters) else ""
         return f"{len(counters)} prefixes, {keys} keys, {state}{more}"
 
     async def run(self) -> int:
@@ -243,7 +244,7 @@ class Runner:
                 await job.check_loop()
             if not settings.verify or await job.verify():
                 return exits.OK
-            if settings.compare_only or job.counters.partly_hidden:
+            if settings.compare_only:
                 break
         return DIFFERENT
 

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import json
 import time
 
 import msgspec
 
 from pyconsul_replicate.report import Counters
+from pyconsul_support.runtime.exits import FAILED, OK, ToolError
 from pyconsul_support.system.terminal import printable
-from pyconsul_toolkit.status_command import format_status
+from pyconsul_toolkit.status_command import fetch_status
 
 
 class _Row(Counters, kw_only=True):
@@ -17,17 +19,22 @@ class _Row(Counters, kw_only=True):
     name: str
     lag: float = msgspec.field(name="lag_seconds")
     """The lag in seconds, by the clock of the running instance."""
+    fault: str = ""
+    """What holds back the job's changes."""
 
 
-def fetch(address: str, *, as_json: bool = False) -> str:
-    """Fetch and format the status of the instance at ``address``; raises ToolError."""
-    return format_status(
-        address, list[_Row], _overview, "a pyconsul-replicate", as_json=as_json
-    )
-
-
-def _overview(rows: list[_Row]) -> str:
-    return "".join(_lines(row, time.time()) for row in rows)
+def show(address: str, *, as_json: bool = False) -> int:
+    """Print the status of the instance at ``address``, and return the exit status."""
+    document = fetch_status(address)
+    try:
+        rows = msgspec.convert(document, list[_Row])
+    except msgspec.ValidationError as error:
+        raise ToolError(FAILED, f"{address}: not a pyconsul-replicate") from error
+    if as_json:
+        print(json.dumps(document, indent=2))
+    else:
+        print("".join(_lines(row, time.time()) for row in rows), end="")
+    return FAILED if any(row.fault for row in rows) else OK
 
 
 def _lines(row: _Row, now: float) -> str:
@@ -55,10 +62,8 @@ def _lines(row: _Row, now: float) -> str:
     ):
         if count:
             lines.append(f"{count} {what}")
-    if row.partly_hidden:
-        lines.append("ACLs hide some keys")
-    if row.last_error and (
-        row.lag or row.problem or row.refused_deletes or row.open_conflicts
-    ):
+    if row.fault:
+        lines.append(f"unhealthy: {row.fault}")
+    if row.last_error and row.lag and row.last_error != row.fault:
         lines.append(f"last error: {row.last_error}")
     return "\n  ".join(map(printable, lines)) + "\n"

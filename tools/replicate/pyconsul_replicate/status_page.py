@@ -31,7 +31,7 @@ METRICS = (
     ("waiting_deletes", "gauge", "Deletes in their grace period."),
     ("skipped_locked", "gauge", "Destination keys held by sessions."),
     ("unwritable_keys", "gauge", "Keys whose writes were rejected."),
-    ("partly_hidden", "gauge", "Whether ACLs hide keys of the prefix."),
+    ("partly_hidden", "gauge", "Whether ACLs hide keys that are not excluded."),
     ("open_conflicts", "gauge", "Keys changed on both sides and left unchanged."),
     ("decided_conflicts", "counter", "Conflicts resolved by the conflict policy."),
     ("errors", "counter", "Failures that caused a retry."),
@@ -64,7 +64,13 @@ class JobsPage(StatusPage):
 
 
 def _problem(job: BaseJob) -> str:
-    """Return why a job is unhealthy, or ``""``."""
+    """Return why a job is not ready, or ``""``."""
+    is_starting = job.counters.leading and not job.counters.last_success
+    return _fault(job) or ("behind" if is_starting else "")
+
+
+def _fault(job: BaseJob) -> str:
+    """Return the fault that holds back a job's changes, or ``""``."""
     counters, now = job.counters, time.time()
     if counters.failure and now >= counters.tolerated_until:
         return counters.failure
@@ -72,17 +78,18 @@ def _problem(job: BaseJob) -> str:
         return ""  # The leader reports the health of the replication.
     if counters.silence_seconds > OUTAGE_S:
         return f"no response for {counters.silence_seconds:.0f} s"
-    allowed = MAX_AGE_S
-    if counters.last_success and counters.lag_seconds < MAX_AGE_S:
-        allowed = max(MAX_AGE_S, 2 * job.settings.reconcile_s)
-    return counters.problem or (
-        "behind" if now - counters.last_success > allowed else ""
-    )
+    wait_s = job.settings.settle[1]
+    allowed = MAX_AGE_S + wait_s
+    if counters.lag_seconds < allowed:
+        allowed = max(MAX_AGE_S, 2 * job.settings.reconcile_s) + wait_s
+    since = counters.last_success or counters.behind_since or now
+    return counters.problem or ("behind" if now - since > allowed else "")
 
 
 def _status(job: BaseJob) -> dict[str, object]:
     return {
         "name": job.name,
+        "fault": _fault(job),
         **msgspec.structs.asdict(job.counters),
         "lag_index": job.counters.lag_index,
         "lag_seconds": job.counters.lag_seconds,

@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 import random
 from base64 import b64decode, b64encode
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from urllib.parse import quote
 
 import msgspec
 
-from pyconsul_client.advice import read_permission
+from pyconsul_client.advice import FILTERED, is_unknown_token, omission, read_permission
 from pyconsul_client.blocking.core import Rules, Verdict, ViewCore
 from pyconsul_client.blocking.trust import (
     OWN_TOKEN,
@@ -59,6 +59,8 @@ class Listing(msgspec.Struct, frozen=True):
     trust: Trust = Trust.COMPLETE
     prefix_index: int = 0
     """The index of the last write or recent delete below the prefix."""
+    is_filtered: bool = False
+    """Whether the agent has reported that ACLs removed entries."""
 
 
 class Identity(msgspec.Struct, frozen=True):
@@ -158,7 +160,7 @@ class Store:
         )
         entries = [*own.entries, *below.entries]
         index = max((e.modify_index for e in entries), default=below.index)
-        return Listing(entries, index, below.trust, below.index)
+        return Listing(entries, index, below.trust, below.index, below.is_filtered)
 
     async def entries(
         self, prefix: str, *, exact: bool = False, consistent: bool = False
@@ -179,13 +181,42 @@ class Store:
             if shows_token(reply.status, reply.body):
                 return listing(response)
         if trust is Trust.UNKNOWN:
-            for probe in probes_for((path, (("recurse", ""),))):
-                reply = await agent.request("GET", Query(*probe).target())
-                if not probe_passes(reply.status, reply.headers, reply.body):
-                    raise agent.explained(HiddenError(), read_permission(path))
+            if not await self.can_read_below(prefix):
+                raise agent.explained(HiddenError(), read_permission(path))
             trust = Trust.PARTIAL
         agent.note_omission(path, response)
         return listing(response, trust)
+
+    async def can_read_below(self, prefix: str) -> bool:
+        """Return whether the token could read a new key directly below ``prefix``."""
+        for probe in probes_for((f"/v1/kv/{prefix}", (("recurse", ""),))):
+            reply = await self.agent.request("GET", Query(*probe).target())
+            if not probe_passes(reply.status, reply.headers, reply.body):
+                return False
+        return True
+
+    async def hides_keys(self, prefix: str) -> bool:
+        """Return whether ACLs hide a key with this prefix, or deny listing it."""
+        try:
+            response = await self._read(prefix, ["keys", "separator=/"], False)
+        except ApiError as error:
+            if error.status != 403 or is_unknown_token(error):
+                raise
+            return True
+        return _is_filtered(response)
+
+    async def hides_any(self, prefixes: Iterable[str]) -> bool:
+        """Return whether one read-only transaction shows hidden keys with a prefix.
+
+        The response has the visible values, so the prefixes should have none.
+        """
+        reads = [{"KV": {"Verb": "get-tree", "Key": prefix}} for prefix in prefixes]
+        target = "/v1/txn" + "?stale" * self.allows_stale
+        response = await self.agent.request("PUT", target, msgspec.json.encode(reads))
+        # A proxy or ``allow_write_http_from`` can reject every PUT to a source.
+        if response.status not in (200, 403, 404, 405):
+            raise error_of(response)
+        return _is_filtered(response)
 
     async def watch(
         self,
@@ -386,7 +417,12 @@ def listing(response: Response, trust: Trust | None = None) -> Listing:
     entries = None
     if response.status != 404:
         entries = decode_reply(_ENTRIES, response.body, "/v1/kv")
-    return Listing(entries or [], response.index, trust, response.index)
+    index = response.index
+    return Listing(entries or [], index, trust, index, _is_filtered(response))
+
+
+def _is_filtered(response: Response) -> bool:
+    return omission(response.headers, b"", has_token=True, is_key=False) == FILTERED
 
 
 def name_list(response: Response) -> list[str]:

@@ -9,7 +9,6 @@ from contextlib import suppress
 
 import msgspec
 
-from pyconsul_client.blocking.trust import Trust
 from pyconsul_client.errors import ClientError
 from pyconsul_client.http.responses import Response
 from pyconsul_client.queries import Query
@@ -132,8 +131,8 @@ class Follower:
             if item.has_advanced and item.response.index < newest:
                 continue  # A full pass has read a later state.
             current = listing(item.response)
-            if current.trust is not Trust.COMPLETE:
-                job.counters.partly_hidden = True
+            if current.is_filtered and not job.is_filtered:
+                return False  # A full pass decides whether the hidden keys matter.
             index = max(index, current.index)
             now: dict[str, int] = {}
             for entry in current.entries:

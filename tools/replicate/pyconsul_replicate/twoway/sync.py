@@ -133,7 +133,7 @@ class TwoWayJob(BaseJob):
         """
         listings, rows, merged = await self._compare()
         self._print_merge(merged)
-        is_hidden = self._shows_hidden(listings)
+        is_hidden = await self._shows_hidden(listings)
         total = sum(size(entry.value) for entry in rows[0].values())
         same = not (is_hidden or merged.changes or merged.open or merged.held)
         if same:
@@ -147,7 +147,7 @@ class TwoWayJob(BaseJob):
         """
         listings, rows, merged = await self._compare()
         self._print_merge(merged)
-        self._shows_hidden(listings)
+        await self._shows_hidden(listings)
         for side in SIDES:
             for problem in (
                 await self._decide(side, listings, rows, merged)
@@ -317,12 +317,13 @@ class TwoWayJob(BaseJob):
         counters.conflicts += applier.conflicts
         if applier.conflicts:
             return False
+        hidden = await self._hidden_problems(*listings)
         # Update the counters together, so "no open conflicts" implies equal sides.
         counters.source_keys = len(rows[0])
         counters.source_index = ledger.state(0).index
         counters.skipped_locked = len(merged.held)
         counters.open_conflicts = len(merged.open)
-        counters.partly_hidden = any(census.is_partial for census in censuses)
+        counters.partly_hidden = bool(hidden)
         counters.waiting_deletes = sum(guard.waiting for guard in self.guards)
         counters.caught_up(listings[0].index)
         self._unwritable = applier.unwritable
@@ -331,7 +332,7 @@ class TwoWayJob(BaseJob):
             f'including "{key}"'
             for key in merged.open[:1]
         )
-        self._report(decisions, *conflicts)
+        self._report(decisions, *conflicts, *hidden)
         return True
 
     async def _prepare(self, rows: Rows, decisions: Sequence[Decision]) -> bool:
