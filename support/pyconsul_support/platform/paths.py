@@ -7,6 +7,8 @@ import re
 import stat
 import sys
 
+from .links import magic
+
 IGNORES_CASE = sys.platform == "win32"
 """Whether two names that differ only in case are treated as the same file."""
 CAN_REPLACE_LINKS = sys.platform != "win32"
@@ -25,7 +27,7 @@ def with_slashes(path: str) -> str:
 
 def real_path(path: str) -> str:
     """Return the absolute path without links, and with ``/`` as its separator."""
-    return with_slashes(os.path.realpath(path))
+    return with_slashes(magic.resolve(path))
 
 
 def partition_path(text: str) -> tuple[str, str]:

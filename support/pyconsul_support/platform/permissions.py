@@ -10,7 +10,6 @@ from __future__ import annotations
 import os
 import stat
 import sys
-from contextlib import suppress
 
 HAS_OWNERS = sys.platform != "win32"
 """Whether a file's owner and group can be set."""
@@ -145,24 +144,6 @@ def user_id(name: str) -> int:
         import pwd
 
         return pwd.getpwnam(name).pw_uid
-
-
-def can_change_directory(user: int, directory: os.stat_result) -> bool:
-    """Return whether a directory's mode lets a user replace anyone's entries."""
-    mode = directory.st_mode
-    if sys.platform == "win32" or mode & stat.S_ISVTX or not stat.S_ISDIR(mode):
-        return False
-    else:
-        import pwd
-
-        groups: list[int] = []
-        if mode & (stat.S_IWGRP | stat.S_IWOTH):
-            with suppress(KeyError):
-                account = pwd.getpwuid(user)
-                groups = os.getgrouplist(account.pw_name, account.pw_gid)
-        return bool(
-            mode & (stat.S_IWGRP if directory.st_gid in groups else stat.S_IWOTH)
-        )
 
 
 def group_id(name: str) -> int:

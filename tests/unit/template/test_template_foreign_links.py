@@ -6,6 +6,8 @@ import itertools
 import os
 import shutil
 import stat
+import struct
+import subprocess
 import sys
 from contextlib import suppress
 
@@ -146,6 +148,53 @@ def test_a_deployer_can_link_to_a_colleagues_release(
     with suppress(OutputError):
         write(tmp_path / "current/f")
     assert (release / "f").exists() == is_followed
+
+
+@pytest.mark.parametrize(
+    ("acl", "is_followed"),
+    [
+        ("user:ME:rwx", True),
+        ("group:MY:rwx", True),
+        ("user:ME:rwx mask::r-x", False),
+        ("group:MY:rwx mask::r-x", False),
+        ("user:ME:rw-", False),
+        ("user:4321:rwx", False),
+        ("user:ME:r-x group:MY:rwx other::rwx", False),
+        ("group:MY:r-x other::rwx", False),
+        ("user:4321:r-x other::rwx", True),
+        # The group's bits of the mode are now the mask.
+        ("owning user:4321:rwx", False),
+        ("owning group::rwx group:MY:r-x", True),
+    ],
+)
+def test_a_posix_acl_decides_as_in_the_kernel(tmp_path, acl, is_followed):
+    deployer = pytest.importorskip("pwd").getpwuid(1)
+    (releases := tmp_path / "releases").mkdir()
+    os.chown(releases, 0, deployer.pw_gid if "owning" in acl else USER)
+    acl = acl.replace("ME", "1").replace("MY", str(deployer.pw_gid))
+    set_acl(releases, acl.removeprefix("owning "))
+    account = {"user": 1, "group": deployer.pw_gid, "extra_groups": []}
+    attempt = subprocess.run(["touch", "x"], cwd=releases, **account)
+    assert (attempt.returncode == 0) == is_followed
+    release = own(releases / "1")
+    link(tmp_path / "current", "releases/1", deployer.pw_uid)
+    with suppress(OutputError):
+        write(tmp_path / "current/f")
+    assert (release / "f").exists() == is_followed
+
+
+def set_acl(path, text):
+    """Do what ``setfacl -m`` does to a directory with the mode 0755."""
+    tags = {"user": 1, "group": 4, "mask": 16, "other": 32}
+    entries = {(1, -1): 7, (4, -1): 5, (16, -1): 7, (32, -1): 5}
+    for kind, who, letters in (entry.split(":") for entry in text.split()):
+        bits = sum(4 >> at for at, letter in enumerate(letters) if letter != "-")
+        entries[tags[kind] << bool(who), int(who or -1)] = bits
+    rows = (struct.pack("<HHi", t, b, who) for (t, who), b in sorted(entries.items()))
+    try:
+        os.setxattr(path, "system.posix_acl_access", b"\2\0\0\0" + b"".join(rows))
+    except AttributeError, OSError:
+        pytest.skip("this file system lacks POSIX ACLs")
 
 
 def test_a_loop_is_an_error(app):

@@ -16,6 +16,7 @@ from pyconsul.cli.output import line, print_json
 from pyconsul.types.errors import format_os_error
 from pyconsul_client.commandline import BOOL, FILE, INT, KEY, Flag, Flags
 from pyconsul_client.errors import TransportError
+from pyconsul_support.platform.links import magic
 from pyconsul_support.system.atomic_files import replacing
 from pyconsul_support.system.terminal import printable
 
@@ -89,7 +90,7 @@ def _target(path: str) -> str:
     Raise ``CommandError`` if the path exists and is not a regular file.
     """
     if os.path.islink(path):
-        path = os.path.realpath(path)
+        path = magic.resolve(path)
     if os.path.exists(path) and not os.path.isfile(path):
         raise CommandError(f"Error writing snapshot file: {path} is not a regular file")
     return path

@@ -90,7 +90,7 @@ class Directory:
 
     def contains(self, path: Path) -> bool:
         """Return whether a file at ``path`` would be synced."""
-        root, path = Path(self._path).resolve(), path.resolve()
+        root, path = Path(real_path(self._path)), Path(real_path(str(path)))
         return path.is_relative_to(root) and not self._selection.skips(
             path.relative_to(root).as_posix()
         )

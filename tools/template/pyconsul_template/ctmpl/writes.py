@@ -13,6 +13,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from pyconsul_support.platform import permissions
+from pyconsul_support.platform.links import magic
 from pyconsul_support.platform.paths import can_store
 from pyconsul_template.ctmpl.values import go_bytes
 from pyconsul_template.data.result import Write
@@ -33,10 +34,10 @@ def parse_write(args: Sequence[str], root: Path | None) -> Write:
     if "\n" in name:  # Such a path is probably a key, which later errors would show.
         raise GoExecError("writeToFile: the path has a newline; the content comes last")
     # The directory path can contain symbolic links, but the file must not be one.
-    path = Path(os.path.realpath(Path(name).parent)) / Path(name).name
+    path = Path(magic.resolve(Path(name).parent)) / Path(name).name
     if Path(name).name in ("", "..") or not can_store(Path(name).name):
         raise GoExecError(f"writeToFile: {name!r} is not the name of a file")
-    if root is not None and not path.is_relative_to(os.path.realpath(root)):
+    if root is not None and not path.is_relative_to(magic.resolve(root)):
         raise GoExecError(
             f"writeToFile: {name} is outside sandbox_path or destination_root {root}"
         )

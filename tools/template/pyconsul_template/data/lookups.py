@@ -21,6 +21,7 @@ from msgspec.structs import replace
 from pyconsul_client.queries import Kind, Queries, Query
 from pyconsul_support.formats.durations import parse_seconds
 from pyconsul_support.limits import Limit
+from pyconsul_support.platform.links import magic
 from pyconsul_support.system.text_file import decoded
 from pyconsul_template.data.pending import PENDING
 from pyconsul_template.data.records import Instance
@@ -77,7 +78,7 @@ def is_in_sandbox(path: Path, root: Path | None) -> bool:
     """Return whether ``sandbox_path`` allows a file, after links are resolved."""
     if root is None:
         return True
-    return Path(os.path.realpath(path)).is_relative_to(os.path.realpath(root))
+    return Path(magic.resolve(path)).is_relative_to(magic.resolve(root))
 
 
 def strip_scope(text: str) -> str:
@@ -560,7 +561,7 @@ class Lookups(QueryTracker):
         """Return a file's text; the template is rendered again when it changes."""
         if not name:
             return ""
-        path, root = Path(os.path.realpath(name)), self._file_root
+        path, root = Path(magic.resolve(name)), self._file_root
         if not is_in_sandbox(path, root):
             raise BadLookupError(f"file: {name} is outside sandbox_path {root}")
         self.files |= {path}

@@ -28,6 +28,7 @@ from msgspec.structs import replace
 
 from pyconsul_support.platform import existing_files, permissions
 from pyconsul_support.platform.files import open_descriptor, retry_while_held_open
+from pyconsul_support.platform.links import magic
 from pyconsul_support.platform.links.trusted import (
     ForeignLinkError,
     Location,
@@ -77,13 +78,13 @@ def file_errors(path: Path) -> Generator[None]:
 
 
 def real_path(path: Path) -> Path:
-    """Resolve symbolic links; unlike ``Path.resolve``, tolerate a loop."""
-    return Path(os.path.realpath(path))
+    """Resolve symbolic links, except another container's root; tolerate a loop."""
+    return Path(magic.resolve(path))
 
 
 def check_inside(path: Path, resolved: Path, root: Path | None) -> None:
     """Raise ``OutputError`` if ``path``, once ``resolved``, is outside ``root``."""
-    if root is not None and not resolved.is_relative_to(os.path.realpath(root)):
+    if root is not None and not resolved.is_relative_to(real_path(root)):
         raise OutputError(f"{path}: {resolved} is outside of {root}")
 
 
