@@ -109,7 +109,7 @@ def replicator_health(d):
             errors = probes.replicator_metric(d, name, "errors_total")
             alarm |= errors > d.period.replication_errors.get(name, 0)
             alarm |= probes.replicator_metric(d, name, "lag_seconds") > 0
-            # A token can deliberately see only a part, so only a metric shows that.
+            # The previous release shows hidden keys only in a metric.
             alarm |= probes.replicator_metric(d, name, "partly_hidden") > 0
     yield from _compare(d, alarm, failure, responses)
 

@@ -325,6 +325,16 @@ def _starts_with_only_hidden_keys(history):
 # -- Replication
 
 
+def has_failed(history, seen):
+    return seen["status"] == "exit 14"
+
+
+@exempt("replicate", "0.3 0.4 0.5 0.13", "status", requires=has_failed)
+def run_with_a_hidden_key(history):
+    """The run exits with status 0, although it has not copied that key."""
+    return history.setup["token"] == "all-but-one" and ["once"] in history.steps
+
+
 @exempt("replicate", "0.4", "copies", lasts=True)
 def key_was_locked_and_released(history):
     """The key counts as a lock, so its copy stays stale."""

@@ -15,7 +15,7 @@ REGRESSIONS = {
     "command_reloads_the_tool": (8, "command-lb"),
     "key_was_locked_and_released": (10, "copies"),
     "forwarded_drain_exceeds_half_the_timeout": (14, "signals"),
-    "tombstone_expires_between_runs": (24, "copies"),
+    "tombstone_expires_between_runs": (142, "copies"),
     "event_during_a_restart_with_a_state_file": (53, "events"),
 }
 
