@@ -204,13 +204,8 @@ class ChildProcess:
         return is_default and self._program.is_word
 
     def _sole_program(self, number: int) -> list[Member]:
-        """Return what a one-word string runs, if its workers must get no signal.
-
-        Programs expect SIGINT to reach their whole group, as it does on a terminal.
-        """
-        if number != signal.SIGINT and self._is_default_word:
-            return self._group.sole_program(number)
-        return []
+        """Return what a one-word string runs, if nothing else must get the signal."""
+        return self._group.sole_program(number) if self._is_default_word else []
 
     def send(self, number: int) -> None:
         """Send the application a signal that is not meant to stop it."""

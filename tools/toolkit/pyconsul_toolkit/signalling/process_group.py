@@ -122,11 +122,21 @@ class ProcessGroup:
     def sole_program(self, number: int) -> list[Member]:
         """Return what the tool's shell runs, if a signal would reach only one program.
 
-        That program's subprocesses must all be workers that it has forked.
+        That is so if the command itself catches the signal, and is neither a shell nor
+        a launcher. Otherwise the program's subprocesses must all be workers that it has
+        forked, and SIGINT goes to the whole group, as it does on a terminal.
         """
         roots = self._roots
         if roots and roots[0].pid == self._id and roots[0].is_shell:
             roots = self._children(roots[0])
+        match roots:
+            case [program] if not (program.is_shell or launcher_of(program.arguments)):
+                if scripts.catches(program, number):
+                    return roots
+            case _:
+                pass
+        if number == signal.SIGINT:
+            return []
         match self._route(roots, number).programs:
             case [program] if not program.is_shell:
                 return roots if all(m.is_fork for m in self._children(program)) else []

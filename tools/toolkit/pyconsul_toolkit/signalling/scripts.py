@@ -31,7 +31,8 @@ def ignores(member: Member, number: int) -> bool:
     return (handling := member.handling(number)) is not None and handling.is_ignored
 
 
-def _catches(member: Member, number: int) -> bool:
+def catches(member: Member, number: int) -> bool:
+    """Return whether a process is known to have a handler for a signal."""
     return (handling := member.handling(number)) is not None and handling.is_caught
 
 
@@ -41,13 +42,13 @@ def traps(shell: Member, number: int) -> bool:
         return number != signal.SIGINT
     if not handling.is_caught:
         return False
-    if _catches(shell, parse_signal("SIGVTALRM")):
+    if catches(shell, parse_signal("SIGVTALRM")):
         # bash catches every signal for a trap on EXIT, so only the script can tell.
         if _EXIT_TRAP.search(text := _QUOTE_OR_COMMENT.sub(r"\1", shell.script())):
             return _names(text, number)
         return number != signal.SIGINT
     # Shells catch SIGINT without a trap.
-    return number != signal.SIGINT or _catches(shell, signal.SIGTERM)
+    return number != signal.SIGINT or catches(shell, signal.SIGTERM)
 
 
 def might_stop_jobs(shell: Member, children: list[Member], number: int) -> bool:
@@ -55,7 +56,7 @@ def might_stop_jobs(shell: Member, children: list[Member], number: int) -> bool:
 
     This covers the traps that ``traps`` cannot see: on EXIT, or only on SIGINT.
     """
-    if not (_catches(shell, number) and all(map(_has_job_mark, children))):
+    if not (catches(shell, number) and all(map(_has_job_mark, children))):
         return False
     # A foreground program can also ignore SIGQUIT.
     if (text := _text(shell)) is None:
@@ -65,7 +66,7 @@ def might_stop_jobs(shell: Member, children: list[Member], number: int) -> bool:
 
 def might_forward(shell: Member, number: int) -> bool:
     """Return whether a script catches a signal, and might have jobs to send it to."""
-    if not _catches(shell, number):
+    if not catches(shell, number):
         return False
     return (text := _text(shell)) is None or _starts_jobs(text)
 
@@ -87,7 +88,7 @@ def foreground(shell: Member, children: list[Member]) -> Member | None:
         return newest
     # Handlers replace the marks, and Node.js and bash's subshells drop them.
     has_lost_marks = (
-        all(_catches(newest, each) for each in marks)
+        all(catches(newest, each) for each in marks)
         or newest.handling(signal.SIGINT) is None
         or os.path.basename(newest.executable) in ("node", "nodejs")
         or newest.arguments == shell.arguments
