@@ -37,9 +37,8 @@ NOT_FORWARDED = frozenset(
     # Handled by the supervisor, harmless, or caused by a fault in this process.
     _NUMBERS[name]
     for name in (
-        *("SIGCHLD", "SIGURG", "SIGPIPE", "SIGXFSZ", "SIGTSTP", "SIGTTIN", "SIGTTOU"),
+        *("SIGCHLD", "SIGURG", "SIGPIPE", "SIGXFSZ", "SIGPROF", *UNCATCHABLE),
         *("SIGSEGV", "SIGBUS", "SIGFPE", "SIGILL", "SIGABRT", "SIGTRAP", "SIGSYS"),
-        *("SIGPROF", "SIGVTALRM", "SIGALRM", "SIGSTKFLT", *UNCATCHABLE),
     )
     if name in _NUMBERS
 )
@@ -73,7 +72,9 @@ def parse_signal(text: str) -> int:
 
 def name_of(number: int) -> str:
     """Return a signal's name, such as ``SIGTERM``."""
-    return "SIGKILL" if number == SIGKILL else signal.Signals(number).name
+    if number == SIGKILL:
+        return "SIGKILL"
+    return signal.Signals(number).name if number in signal.Signals else f"SIG{number}"
 
 
 def describe(number: int) -> str:
@@ -86,17 +87,20 @@ def describe(number: int) -> str:
 def forwarded() -> list[int]:
     """Return the signals that a supervisor forwards to its child.
 
-    SIGHUP is excluded if it was ignored at startup, as it is under ``nohup``.
+    SIGHUP is excluded if it was ignored at startup, as it is under ``nohup``. The
+    signals of job control are excluded on a terminal, where Ctrl+Z must stop this
+    process.
     """
     if sys.platform == "win32":
         return [signal.SIGINT, signal.SIGTERM]
     else:
-        signals = [
-            int(n) for n in signal.valid_signals() if n not in NOT_FORWARDED and n < 32
-        ]
+        signals = {int(n) for n in signal.valid_signals()} - NOT_FORWARDED
         if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
             signals.remove(signal.SIGHUP)
-        return signals
+        with suppress(OSError):
+            os.close(os.open("/dev/tty", os.O_RDONLY | os.O_NONBLOCK))
+            signals -= {signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU}
+        return sorted(signals)
 
 
 def set_handler(number: int, handler: Any) -> Any:

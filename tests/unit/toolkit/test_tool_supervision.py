@@ -136,7 +136,7 @@ def test_wrong_signal_names(name: str) -> None:
 
 
 def test_what_is_passed_on() -> None:
-    wanted = {INT, TERM, HUP, signal.SIGUSR1, signal.SIGWINCH}
+    wanted = {INT, TERM, HUP, signal.SIGUSR1, signal.SIGWINCH, signal.SIGVTALRM}
     # Who runs the tests in the background may ignore some, and so would we.
     before = {number: signal.signal(number, signal.SIG_DFL) for number in wanted}
     try:
