@@ -161,6 +161,20 @@ def join_operands(words: Sequence[str]) -> str:
     return " ".join(words)
 
 
+def quote(word: str) -> str:
+    """Return the text that the system's shell reads as exactly this word."""
+    if sys.platform == "win32":
+        from subprocess import list2cmdline
+
+        # cmd removes each caret, and the program then parses the quotes.
+        special = _SYNTAX | {'"'}
+        return "".join(f"^{c}" if c in special else c for c in list2cmdline([word]))
+    else:
+        import shlex
+
+        return shlex.quote(word)
+
+
 def quoted_variable(name: str) -> str:
     """Return the text that the shell expands to a variable's value, as one word."""
     return f'"%{name}%"' if sys.platform == "win32" else f'"${name}"'

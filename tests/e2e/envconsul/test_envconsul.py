@@ -187,7 +187,7 @@ def test_a_child_on_a_terminal_can_read_it(agent: Any, tmp_path: Path) -> None:
 
 
 def test_secrets_are_in_no_log_and_no_argument(agent: Any, start: Start) -> None:
-    put(agent, app__A="hunter2", app__bad="nul\0hunter2")
+    put(agent, app__A="hunter2")
     tool = start("-prefix=app", "-log-level=trace", "sh", "-c", LOOP)
     tool.until("start A=hunter2")
     put(agent, app__A="hunter22")
@@ -197,10 +197,11 @@ def test_secrets_are_in_no_log_and_no_argument(agent: Any, start: Start) -> None
     assert len(pids) == 2
     for pid in pids:
         assert b"hunter2" not in Path(f"/proc/{pid}/cmdline").read_bytes()
+    put(agent, app__bad="nul\0hunter2")
+    tool.said("NUL byte")
     assert tool.end() == 12
     log = tool.err.read_text()
     assert "[DEBUG]" in log
-    assert "NUL byte" in log
     assert "hunter2" not in log
 
 
@@ -361,7 +362,7 @@ def test_more_prefixes_than_an_agent_takes_connections(
     agent: Any, start: Start
 ) -> None:
     put(agent, p259__A="1")
-    prefixes = [f"-prefix=p{number}" for number in range(260)]
+    prefixes = [f"-prefix=p{number}/" for number in range(260)]
     tool = start(*prefixes, "sh", "-c", LOOP)
     tool.until("start A=1")
     put(agent, p259__A="2")

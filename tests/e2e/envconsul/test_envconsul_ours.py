@@ -161,6 +161,12 @@ def test_printed_for_others(
     put(agent, app__A="a b", app__B="it's $HOME `x`", app__C="no")
     agent.put("/v1/kv/app/x%3Btouch%20pwned%3By", b"1")
     flags = ("-prefix=app", f"-format={form}", "-exec-env-denylist=C")
+    if form != "json":
+        tool = start(*flags, "-out=vars")
+        assert tool.wait() == 14
+        assert "'x;touch pwned;y': its name is invalid" in tool.err.read_text()
+        assert not (tmp_path / "vars").exists()
+        flags += ("-exec-env-denylist=x*",)
     tool = start(*flags, "-out=vars")
     assert tool.wait() == 0
     assert tool.text() == ""
@@ -173,7 +179,6 @@ def test_printed_for_others(
         return
     # A name that would be a command to who reads the file is not in it.
     assert "pwned" not in text
-    assert "is not a valid name in a" in tool.err.read_text()
     script = 'set -a; . ./vars; printf \'%s|%s|%s\' "$A" "$B" "$C"'
     if form == "systemd":
         text = text.replace("\\$", "$")
@@ -265,13 +270,13 @@ def test_status_of_a_running_one(agent: Any, start: Start, tmp_path: Path) -> No
         # It says what it waits for, before there is a child.
         assert json.loads(runs.ask("/status")[1])["missing"] == ["B"]
         tool = start("status", *asks[0])
-        assert tool.wait() == 0
+        assert tool.wait() == 14
         rows = dict(line.split(None, 1) for line in tool.text().splitlines())
         assert (rows["child"], rows["missing"]) == (
             "does not run, restarted 0 times", "B",
         )  # fmt: skip
         tool = start("status", *asks[0], "-format=json")
-        assert tool.wait() == 0
+        assert tool.wait() == 14
         assert json.loads(tool.text())["missing"] == ["B"]
         assert start("status", *asks[0], "-format=dotenv").wait() == 13
         assert runs.ask("/ready")[0] == 503
@@ -302,7 +307,8 @@ def test_status_while_consul_is_away(start: Start, tmp_path: Path) -> None:
     runs = start("-prefix=app", "-http-addr=unix:s.sock", "true", port=1)
     runs.counted("envconsul_errors_total", 1)
     tool = start("status", "-http-addr=unix:s.sock")
-    assert tool.wait() == 0
+    assert tool.wait() == 14
+    assert "problem   /v1/kv/app/" in tool.text()
     assert "does not run" in tool.text()
     assert runs.end() == 12
     assert not (tmp_path / "s.sock").exists()

@@ -141,7 +141,8 @@ def test_a_missing_key_behind_a_proxy_for_one_prefix(
     if tool.startswith("watch"):
         proxy.paths += ("/v1/status/leader",)
     assert read_once(tool, proxy, start, tmp_path) == "none"
-    assert any("stale&consistent" in path for path in proxy.seen) == replaces_page
+    routed = [path for path in proxy.seen if path.startswith(proxy.paths)]
+    assert any("stale&consistent" in path for path in routed) == replaces_page
 
 
 @pytest.mark.parametrize("tool", TOOLS)

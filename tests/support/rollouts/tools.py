@@ -231,7 +231,8 @@ class EnvconsulProcess(Process):
         given = common.load([], _ENVIRON, schema.check(values, SCHEMA, "c"), SCHEMA)
         config = self._config = Config(given, _ENVIRON, direct=False)
         config.logger._write = self.log
-        flags = dict.fromkeys(("replace", "is_brief", "prints", "diff"), False)
+        names = "replace", "is_brief", "prints", "diff", "format"
+        flags = dict.fromkeys(names, False)
         state = State(SimpleNamespace(config=lambda _: config, **flags), config)
         state.secrets = self.manager = self
         state.spawn = lambda: self.spawn(

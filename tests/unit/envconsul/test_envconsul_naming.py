@@ -10,7 +10,7 @@ from envconsul_configs import config
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pyconsul_envconsul.environment import collect, drop_oversized, filtered
+from pyconsul_envconsul.environment import collect, defect_of, filtered
 from pyconsul_envconsul.fetch import target
 from pyconsul_envconsul.naming import Format, FormatError, read_path
 from pyconsul_envconsul.sources import Key, Prefix, Service, Source
@@ -149,22 +149,19 @@ def test_sanitize_and_upcase_collide_in_byte_order() -> None:
     assert found == {b"X_Y": b"3"}
 
 
-def test_what_no_environment_can_hold_is_dropped_without_its_value() -> None:
-    rows = [("c/a=b", b"secret1"), ("c/n", b"secret\0two"), ("c/k", b"v")]
-    found, dropped = collected([Prefix("c")], [rows])
-    assert found == {b"k": b"v"}
-    assert len(dropped) == 2
-    assert "secret" not in " ".join(dropped)
+def test_what_no_environment_can_hold_is_named_without_its_value() -> None:
+    for name, value in (("a=b", b"secret"), ("n", b"secret\0two")):
+        found, _ = collected([Prefix("c")], [[("c/k", b"v"), (f"c/{name}", value)]])
+        assert repr(name) in defect_of(found)
+        assert "secret" not in defect_of(found)
 
 
-def test_a_value_that_would_stop_the_start_is_left_out() -> None:
+def test_a_value_that_would_stop_the_start_is_a_defect() -> None:
     """Linux takes 128 KiB with the name, the sign between and the NUL behind."""
-    dropped: list[str] = []
     longest = b"x" * (128 * 1024 - 1 - len("ok="))
-    variables = {b"ok": longest, b"big": longest, b"small": b"1"}
-    kept = drop_oversized(variables, dropped.append)
-    assert list(kept) == [b"ok", b"small"]
-    assert dropped == ["the value of 'big' is over 131071 bytes"]
+    kept = {b"ok": longest, b"small": b"1"}
+    assert not defect_of(kept)
+    assert "'big' is over 131071 bytes" in defect_of(kept | {b"big": longest})
     done = subprocess.run(["sh", "-c", 'echo "${#ok}"'], env=kept, capture_output=True)
     assert int(done.stdout) == len(longest)
 

@@ -20,6 +20,7 @@ import pytest
 from pyconsul_envconsul.cli import main
 from pyconsul_envconsul.output import render
 from pyconsul_envconsul.runner import Runner
+from pyconsul_support.runtime.exits import ToolError
 
 LETTERS = "'\"`$\\\n\t #!~=:?{n"
 VALUES = (
@@ -195,45 +196,36 @@ def docker(tmp_path: Path) -> Iterator[Callable[[str], dict[str, str]]]:
 def test_docker_reads_what_was_written(
     docker: Callable[[str], dict[str, str]],
 ) -> None:
-    text, told = written("docker", VARIABLES)
-    several = {name for name, value in VARIABLES.items() if "\n" in value}
-    assert docker(text) == {
-        name: value for name, value in VARIABLES.items() if name not in several
-    }
-    assert {line.partition(" ")[0] for line in told} == several
+    single = {name: value for name, value in VARIABLES.items() if "\n" not in value}
+    assert docker(written("docker", single)[0]) == single
     plain = {"A": "", "B": "http://a.b:80/c?d=1", "C": "a,b@c%d+e=f"}
     assert docker(written("dotenv", plain)[0]) == plain
 
 
-@pytest.mark.parametrize("form", ["docker", "dotenv", "systemd"])
-def test_a_value_that_spoils_the_file_is_left_out(form: str) -> None:
-    told: list[str] = []
-    variables = {b"LATIN": b"caf\xe9", b"UTF": "café".encode(), b"Z": b"z"}
-    text = render(variables, form, told.append).decode()
-    assert [line.partition("=")[0] for line in text.splitlines()] == ["UTF", "Z"]
-    assert told == [
-        f"LATIN is left out: its value is not UTF-8, as a {form} file has to be"
-    ]
-    assert b"caf\xe9" in render(variables, "export", told.append)
-
-
-def test_what_single_readers_refuse() -> None:
-    odd = {"A": "\ufffe", "B": "\U0010ffff", "C": "x" * 70_000, "D": "x\r"}
-    assert [*by_systemd(written("systemd", odd)[0])] == ["C", "D"]
-    text, told = written("docker", odd)
-    assert [line[0] for line in text.splitlines()] == ["A", "B"]
-    assert len(told) == 2
-
-
-def test_names_that_could_be_commands_are_left_out() -> None:
-    variables = {"x;touch pwned;y": "1", "a\nB": "2", "GOOD": "3"}
-    for form in ("docker", "dotenv", "export", "systemd"):
-        text, told = written(form, variables)
-        assert "GOOD" in text
-        assert text.count("\n") == 1
-        assert len(told) == 2
-        assert "-sanitize" in told[0]
-    assert json.loads(written("json", variables)[0]) == variables
+@pytest.mark.parametrize(
+    ("name", "value", "forms"),
+    [
+        (b"LATIN", b"caf\xe9", "docker dotenv systemd"),
+        (b"A", "\ufffe".encode(), "dotenv systemd"),
+        (b"A", "\U0010ffff".encode(), "dotenv systemd"),
+        (b"LONG", b"x" * 70_000, "docker"),
+        (b"A", b"x\r", "docker"),
+        (b"A", b"x\ny", "docker"),
+        (b"A", b"x\0y", "docker dotenv export systemd"),
+        (b"x;touch pwned;y", b"1", "docker dotenv export systemd"),
+        (b"a\nB", b"1", "docker dotenv export systemd"),
+        (b"UTF", "café".encode(), ""),
+    ],
+    ids=lambda given: ascii(given)[:20],
+)
+def test_a_variable_that_a_format_cannot_represent_is_an_error(name, value, forms):
+    for form in ("docker", "dotenv", "export", "json", "systemd"):
+        variables = {b"GOOD": b"1", name: value}
+        if form in forms.split():
+            with pytest.raises(ToolError, match=re.escape(repr(name.decode()))):
+                render(variables, form, pytest.fail)
+        else:
+            assert b"GOOD" in render(variables, form, pytest.fail)
 
 
 @pytest.mark.parametrize(

@@ -38,7 +38,7 @@ def saying(status: dict[str, Any], address: str) -> Generator[str]:
 @pytest.mark.parametrize("way", ["unix:{}/s", "unix://{}/s", "127.0.0.1:0"])
 def test_names_no_terminal_obeys(tmp_path: Path, way: str) -> None:
     with saying(GOOD, way.format(tmp_path)) as address:
-        assert fetch(address).splitlines() == [
+        assert fetch(address)[0].splitlines() == [
             "child     runs as process 7, restarted 2 times",
             "seen      3 changes, 1 errors, 0 reloads",
             "sources   /v1/kv/app/",

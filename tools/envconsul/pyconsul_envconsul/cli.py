@@ -88,8 +88,9 @@ def _show_status(line: CommandLine) -> int:
 
     if line.format not in ("", "json"):
         raise FlagError(f"status: -format {line.format}: only json is supported")
-    print(fetch(line.status_address(os.environ), as_json=bool(line.format)), end="")
-    return exits.OK
+    text, is_healthy = fetch(line.status_address(os.environ), as_json=bool(line.format))
+    print(text, end="")
+    return exits.OK if is_healthy else exits.FAILED
 
 
 def _print(runner: Runner, line: CommandLine) -> int:

@@ -5,7 +5,6 @@ Source: envconsul's observed flags and keys. The manual describes the extensions
 
 from __future__ import annotations
 
-import os
 import signal
 
 from pyconsul_client.commandline import BOOL, FILE, KEY, PAIR, SERVICE, Flag, Kind
@@ -33,7 +32,6 @@ from pyconsul_support.system.command_names import describe_command
 from pyconsul_toolkit import common
 from pyconsul_toolkit.commandline import setting_flags
 from pyconsul_toolkit.logins import Logins
-from pyconsul_toolkit.supervised_child import Program
 from pyconsul_toolkit.supervisor_rules import ChildRules
 from pyconsul_toolkit.vault_settings import (
     interval,
@@ -42,6 +40,7 @@ from pyconsul_toolkit.wait_setting import merge_waits, read_wait
 from pyconsul_toolkit.workload_settings import WorkloadSettings
 
 from . import legacy
+from .command import program_of
 from .naming import FormatError, read_path
 from .sources import FIELDS, Key, Prefix, Service
 
@@ -231,8 +230,7 @@ class Config(Settings):
     """The validated settings of an envconsul run.
 
     The constructor takes the merged configuration values. Pass ``direct=True`` if the
-    user gave the child's command on the command line. The command is then used
-    unchanged as the child's argv.
+    user gave the child's command on the command line.
     """
 
     def __init__(
@@ -250,7 +248,7 @@ class Config(Settings):
         self.vault.wrap_ttl = ""
         child = self.exec or common.SupervisedChild()
         self.rules = ChildRules(child.kill_signal, child.kill_timeout, child.splay)
-        program = _program(child, direct=direct)
+        program = program_of(child, self.logger.warn, direct=direct)
         self.program = program._replace(signal_target=child.signal_target)
         self.filter = child.env.filter()
         self.sources = _sources(self, environ)
@@ -503,23 +501,6 @@ FLAGS = [
     Flag("out", "File (mode 0600) to write the -format output to.", FILE),
     *legacy.FLAGS,
 ]
-
-
-def _program(given: common.Child, *, direct: bool) -> Program:
-    if not given.enabled or not given.command:
-        return Program([])
-    if direct and isinstance(given.command, list):
-        word, *arguments = given.command
-        # Only a single word that names no program is a command line for the shell.
-        if arguments or len(word.split()) < 2 or _is_program(word):
-            return Program(given.command, has_arguments=bool(arguments))
-        return Program.of(word)
-    return Program.of(given.command)
-
-
-def _is_program(word: str) -> bool:
-    folders = [""] if "/" in word else os.get_exec_path()
-    return any(os.path.isfile(os.path.join(folder, word)) for folder in folders)
 
 
 def _sources(given: Settings, environ: Mapping[str, str]) -> list[Source]:

@@ -76,11 +76,8 @@ class Coordinator:
         return self.held.lease_s if is_outdated else None
 
     def problem_of(self, candidate: Candidate[Held]) -> str:
-        """Return an error if the candidate lacks a required variable."""
-        if not self._state.config.required:
-            return ""
-        names = self._state.missing(candidate.data.variables | self.held.live)
-        return f"required and missing: {', '.join(names)}" if names else ""
+        """Return an error if a variable of the candidate is missing or invalid."""
+        return self._state.problem_of(candidate.data.variables | self.held.live)
 
     def begin(self) -> None:
         """Let the child start, or the reload proceed."""

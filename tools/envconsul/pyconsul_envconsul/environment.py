@@ -24,8 +24,8 @@ if TYPE_CHECKING:
 
 
 VARIABLE_BYTES_MAX = Limit(128 * 1024 - 1, "envconsul_variable_bytes")
-"""Bytes in one variable, including its name (the Linux limit); a larger variable is
-omitted.
+"""Bytes in one variable, including its name (the Linux limit); a larger variable is an
+error, and a running child keeps its environment.
 """
 
 
@@ -55,8 +55,7 @@ def collect(
     If ``upcase`` is true, names are converted to upper case. If ``sanitize`` is true,
     invalid characters in names are replaced with underscores.
 
-    A variable is omitted if its name is empty or contains ``=``, or if its name or
-    value contains NUL. The callback ``dropped`` receives the reason for each omission.
+    A key whose format gives an empty name has no variable, which ``dropped`` reports.
     """
     variables: Variables = {}
     for source in sources:
@@ -65,30 +64,26 @@ def collect(
                 name = name.upper()
             if sanitize:
                 name = sanitized(name)
-            key = encoded(name)
-            if not key or b"=" in key or b"\0" in key:
-                dropped(f"no variable can be named {name!r}")
-            elif b"\0" in value:
-                dropped(f"the value of {name!r} holds a NUL byte")
+            if name:
+                variables[encoded(name)] = value
             else:
-                variables[key] = value
+                dropped("a format gives an empty name, so that variable is skipped")
     return variables
 
 
-def drop_oversized(variables: Variables, dropped: Callable[[str], None]) -> Variables:
-    """Return the variables without any that exceed the Linux size limit.
-
-    An oversized variable would prevent the child from starting. ``dropped`` is called
-    with a message for each omitted variable.
-    """
-    kept: Variables = {}
+def defect_of(variables: Variables) -> str:
+    """Return why no process can have one of the variables, or ``""``."""
     for name, value in variables.items():
-        if VARIABLE_BYTES_MAX.is_below(len(name) + 1 + len(value)):
-            text = name.decode("utf-8", "replace")
-            dropped(f"the value of {text!r} is over {VARIABLE_BYTES_MAX} bytes")
+        if b"=" in name or b"\0" in name:
+            reason = "has an invalid name; use -sanitize, or"
+        elif b"\0" in value:
+            reason = "has a NUL byte; correct its value, or"
+        elif VARIABLE_BYTES_MAX.is_below(len(name) + 1 + len(value)):
+            reason = f"is over {VARIABLE_BYTES_MAX} bytes; shorten it, or"
         else:
-            kept[name] = value
-    return kept
+            continue
+        return f"the variable {_decoded(name)!r} {reason} add it to -exec-env-denylist"
+    return ""
 
 
 def _decoded(data: bytes) -> str:

@@ -109,7 +109,7 @@ async def fetch_all(
     config: Config,
     io: Blocking,
     backoff: Backoff,
-    waits: Callable[[], None],
+    waits: Callable[[str], None],
     omissions: OmissionWarnings,
     *,
     once: bool,
@@ -118,8 +118,8 @@ async def fetch_all(
     """Fetch the data of all variable sources from Consul.
 
     Returns a dict that maps each source's query to its result. A failed request is
-    logged and retried according to ``backoff``. The callback ``waits``
-    is called before each retry delay.
+    logged and retried according to ``backoff``. The callback ``waits`` gets the error
+    before each retry delay.
 
     Raises ToolError (exit status 14) when the retries are exhausted. If ``once`` is
     true, an ACL denial raises that error without any retry. The sources of a datacenter
@@ -162,7 +162,7 @@ async def fetch_all(
             if delay is not None:
                 text = f"{describe(question)}: {explained(error, question[0])}"
                 config.logger.warn(f"{text} (retry in {delay:.3g}s)")
-                waits()
+                waits(text)
             await io.sleep(retries.pause())
     is_unconfirmed = lost and anonymous + len(lost) == len(questions)
     if is_unconfirmed and config.needs_readable_source:

@@ -12,6 +12,7 @@ import os
 import re
 from collections.abc import Callable, Mapping
 
+from pyconsul_support.runtime.exits import FAILED, ToolError
 from pyconsul_support.system.atomic_files import replace_file
 
 _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
@@ -37,10 +38,8 @@ def render(
 ) -> bytes:
     """Return the variables as a file in the output format ``form``, such as dotenv.
 
-    In every format except JSON, an invalid variable name could inject a command. A
-    variable with such a name is therefore omitted and reported to ``warn``. A variable
-    is also omitted and reported if its value would make Docker or systemd reject the
-    whole file.
+    Raises ToolError if the format cannot represent a variable. In every format except
+    JSON, an invalid name could inject a command.
     """
     pairs = sorted(
         (os.fsdecode(name), os.fsdecode(value)) for name, value in variables.items()
@@ -49,38 +48,43 @@ def render(
         return (json.dumps(dict(pairs), indent=2) + "\n").encode()
     lines: list[str] = []
     for name, value in pairs:
-        if not _NAME.fullmatch(name):
-            warn(f"{name!r} is not a valid name in a {form} file; use -sanitize")
-        elif reason := _unsupported_reason(name, value, form):
-            warn(f"{name} is left out: {reason}")
-        else:
-            line = _LINES[form](name, value)
-            lines.append(line)
-            if form == "dotenv" and "`" in value and line.endswith('"\n'):
-                warn(f"{name}: Docker Compose reads a \\ before each ` of its value")
+        if reason := _unsupported_reason(name, value, form):
+            raise ToolError(
+                FAILED,
+                f"-format {form} cannot represent the variable {name!r}: {reason}, or "
+                "add it to -exec-env-denylist",
+            )
+        line = _LINES[form](name, value)
+        lines.append(line)
+        if form == "dotenv" and "`" in value and line.endswith('"\n'):
+            warn(f"{name}: Docker Compose reads a \\ before each ` of its value")
     return os.fsencode("".join(lines))
 
 
 def _unsupported_reason(name: str, value: str, form: str) -> str:
-    """Return why a variable cannot be written in the output format ``form``.
+    """Return why a variable cannot be written in the format ``form``, and a remedy.
 
     For example, the ``docker`` format does not support multi-line values. Returns
     ``""`` if the variable can be written.
     """
+    if not _NAME.fullmatch(name):
+        return "its name is invalid; use -sanitize"
+    if "\0" in value:
+        return "its value has a NUL byte; use -format json"
     if form == "export":
         return ""
     if not value.isascii():
         try:
             value.encode()
         except UnicodeEncodeError:
-            return f"its value is not UTF-8, as a {form} file has to be"
+            return "its value is not UTF-8; use another format"
     if form == "docker":
         if "\n" in value or value.endswith("\r"):
-            return "docker does not support multi-line values"
+            return "its value has several lines; use another format"
         if len(os.fsencode(f"{name}={value}")) >= _DOCKER_LINE_BYTES:
-            return "docker does not support lines over 64 KiB"
+            return "its line is over 64 KiB; use another format"
     elif _NOT_FOR_SYSTEMD.search(value):
-        return "its value has characters that systemd rejects"
+        return "its value has characters that systemd rejects; use another format"
     return ""
 
 

@@ -33,14 +33,14 @@ class Report:
     def __init__(self, state: State, child: Supervisor) -> None:
         self._state, self._child = state, child
         self.rollout: Callable[[], RolloutStatus | None] = lambda: None
-        self.health: Callable[[], str] = lambda: ""
+        self.watch_problem: Callable[[], str] = lambda: ""
         """Returns why a watch is failing, or ``""``."""
 
     async def serve(self) -> None:
         """Serve the status page until cancelled. A failure does not stop the child."""
         config = self._state.config
         page = StatusPage(
-            self.metrics, self.status, self.problem, "envconsul_", lambda: self.health()
+            self.metrics, self.status, self.problem, "envconsul_", self.health
         )
         try:
             async with serving(config.status_addr, page):
@@ -55,6 +55,12 @@ class Report:
         if not self._child.core.running or self._state.missing(self._state.allowed):
             return "not ready"
         return ""
+
+    def health(self) -> str:
+        """Return the fault that keeps new variables from the child, or ``""``."""
+        state = self._state
+        from_vault = state.secrets.problem() if state.secrets else ""
+        return self.watch_problem() or from_vault or state.fault
 
     def summary(self) -> str:
         """Return the status line for systemd."""
@@ -75,6 +81,7 @@ class Report:
             },
             "counts": dict(state.counts),
             "missing": state.missing(state.variables),
+            "problem": self.health(),
             "sources": [source.query[0] for source in config.sources]
             + [f"vault:{source.request}" for source in config.secrets],
             "variables": sorted(os.fsdecode(name) for name in state.variables),

@@ -60,6 +60,15 @@ class SecretStore:
         """Return every secret's value, or ``None`` if one is still missing."""
         return None if isinstance(self._outcome, ToolError) else self._outcome
 
+    def problem(self) -> str:
+        """Return why a secret cannot be read, or ``""``."""
+        for source in self._config.secrets:
+            error = self.manager.subscribe(source.request).error
+            is_optional = source.optional and isinstance(error, MissingSecretError)
+            if error is not None and not is_optional:
+                return f"secret {source.request}: {error}"
+        return ""
+
     async def wait(self, on_delay: Callable[[], None]) -> Results:
         """Wait until every secret has a value, and return the values.
 

@@ -275,10 +275,10 @@ class Service:
             from .watch import Watch
 
             watch = Watch(state, self._on_results)
-            self._report.health = watch.problem
+            self._report.watch_problem = watch.problem
             self._begin("watch", watch.run())
         else:
-            self._report.health, self._awaits_consul = lambda: "", False
+            self._report.watch_problem, self._awaits_consul = lambda: "", False
             state.set_results({})
         if state.uses_vault:
             state.start_secrets().on_change = self._update
@@ -369,7 +369,7 @@ class Service:
             await daemon.reload_requested.wait()
             with daemon.reloading():
                 if is_accepted := state.reload_settings():
-                    daemon.delay_readiness(lambda: bool(self._report.health()))
+                    daemon.delay_readiness(lambda: bool(self._report.watch_problem()))
             if is_accepted:
                 state.counts["reloads"] += 1
                 self._awaits_consul = self._awaits_data = True
@@ -401,10 +401,13 @@ class Service:
         """Restart the child, unless ``on_reload`` keeps an unchanged one."""
         state, config = self._state, self._state.config
         self._awaits_rollout = False
-        state.mark_applied()
-        if config.on_reload == "changed" and state.is_start_unchanged:
+        if defect := state.defect_of(state.allowed):  # A rollout holds that value.
+            config.logger.warn(f"{defect}; the child keeps its environment")
+        elif config.on_reload == "changed" and state.is_start_unchanged:
+            state.mark_applied()
             config.logger.info("the child's command and environment are unchanged")
         else:
+            state.mark_applied()
             config.logger.info("the environment changed")
             self.child.changed(force=True)
         self._settle()

@@ -76,6 +76,12 @@ class Prefix(Source):
         self._format = Format(format) if format else None
         self._tree = tree
         self.query = (f"/v1/kv/{self._prefix}", (*_dc(dc), ("recurse", "")))
+        self.path = path
+        self.string_query: SourceQuery | None = None
+        """Lists what the path matches as a string, if that can be more."""
+        if self._prefix != path:
+            params = *_dc(dc), ("keys", ""), ("separator", "/")
+            self.string_query = f"/v1/kv/{path}", params
 
     def variables(self, result: QueryResult) -> Pairs:
         """Return a variable for each key under the path, excluding the path itself."""

@@ -47,8 +47,13 @@ class Startup:
         await self._io.sleep(POLL)
 
     def lacks_required(self) -> bool:
-        """Return whether a required variable is missing; raises ToolError."""
+        """Return whether a required variable is missing.
+
+        Raises ToolError if the wait is over, or if a variable is invalid.
+        """
         state, now = self._state, time.monotonic()
+        if defect := state.defect_of(state.variables):
+            raise ToolError(exits.FAILED, defect)
         if not (names := ", ".join(state.missing(state.variables))):
             return False
         limit = state.config.missing_timeout
@@ -66,6 +71,8 @@ class Startup:
         state = self._state
         # Consul comes first, so that no credential is created for a run that fails.
         results = await self._fetch_consul()
+        if results is not None:
+            await self._reject_partial_prefixes(results)
         secrets: Results = {}
         if state.uses_vault:
             secrets = await state.start_secrets().wait(self._on_wait)
@@ -74,8 +81,18 @@ class Startup:
         else:
             state.set_results(results)
         state.merge(secrets)
-        if results is not None and not state.config.rollout:
+        is_usable = results is not None and not state.defect_of(state.variables)
+        if is_usable and not state.config.rollout:
             state.write_cache()
+
+    async def _reject_partial_prefixes(self, results: Results) -> None:
+        state = self._state
+        read = (each for each in state.config.sources if each.query not in state.unread)
+        if empty := [source for source in read if not results[source.query]]:
+            from .partial_prefix import partial_prefix_error
+
+            if error := await partial_prefix_error(empty, self._io):
+                raise ToolError(exits.FAILED, error)
 
     async def _fetch_consul(self) -> Results | None:
         """Return Consul's results, or ``None`` if the child starts without them."""
@@ -108,6 +125,7 @@ class Startup:
         state.unread = {q for q, result in fallbacks.items() if results[q] is result}
         return results
 
-    def _failed(self) -> None:
+    def _failed(self, error: str) -> None:
+        self._state.fault = error
         self._state.counts["errors"] += 1
         self._on_wait()

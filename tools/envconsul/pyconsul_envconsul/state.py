@@ -16,7 +16,7 @@ from pyconsul_toolkit.environ import inherited_environment, with_variables
 from pyconsul_toolkit.supervised_child import ChildProcess, Program
 
 from .dropped_names import dropped_names, without_shell
-from .environment import collect, drop_oversized, encoded, filtered
+from .environment import collect, defect_of, encoded, filtered
 from .naming import sanitized
 from .sources import KeyValues, datacenter_of
 
@@ -50,6 +50,8 @@ class State:
         self._from_vault: Results = {}
         self.variables: Variables = {}
         """The newest variables from Consul and Vault."""
+        self.fault = ""
+        """Why the newest variables could not be read or cannot be used."""
         self.secrets: SecretStore | None = None
         self.held: HeldVariables | None = None
         self.applied: Variables = {}
@@ -185,17 +187,31 @@ class State:
     def merge(self, secrets: Results, *, is_running: bool = False) -> bool:
         """Combine Consul's variables with Vault's; return whether they can be used.
 
-        A running child is not restarted without a required variable. If that variable
-        is held, its deletion is a change that fails in the rollout.
+        A running child is not restarted without a required variable, or with an invalid
+        one. If that variable is held, its change fails in the rollout.
         """
         variables = self.from_consul | self.collect(self.config.secrets, secrets)
-        if is_running and (missing := self.missing(variables)):
-            self.config.logger.warn(f"required and missing: {', '.join(missing)}")
-            held = self.held.shown if self.held and self.has_rollout else {}
-            if self.missing(held | variables):
+        self.fault = self.problem_of(variables)
+        if is_running and self.fault:
+            self.config.logger.warn(f"{self.fault}; the child keeps its environment")
+            if not (self.held and self.has_rollout):
+                return False
+            if self.missing(self.held.shown | variables):
                 return False
         self.variables, self._from_vault = variables, secrets
         return True
+
+    def problem_of(self, variables: Variables) -> str:
+        """Return why the child must not start with ``variables``, or ``""``."""
+        if missing := self.missing(variables):
+            return f"required and missing: {', '.join(missing)}"
+        return self.defect_of(variables)
+
+    def defect_of(self, variables: Variables) -> str:
+        """Return why no child can start with ``variables``, or ``""``."""
+        if self.line.format:  # Each format has its own limits.
+            return ""
+        return defect_of(filtered(variables, self.config.filter))
 
     def missing(self, variables: Variables) -> list[str]:
         """Return the required names that ``variables`` lacks."""
@@ -264,9 +280,11 @@ class State:
 
     @property
     def is_child_outdated(self) -> bool:
-        """Whether the child would now get another environment than it has."""
+        """Whether the child could now start with another environment than it has."""
         allowed, applied = self.allowed, self.applied
-        return allowed != applied and self._received(allowed) != self._received(applied)
+        if allowed == applied or self.defect_of(allowed):
+            return False
+        return self.full_environment(allowed) != self.full_environment(applied)
 
     @property
     def is_start_unchanged(self) -> bool:
@@ -274,10 +292,7 @@ class State:
         return self._next() == self._given
 
     def _next(self) -> tuple[list[str], Variables]:
-        return self.config.program.argv, self._received(self.allowed)
-
-    def _received(self, variables: Variables) -> Variables:
-        return drop_oversized(self.full_environment(variables), self.warn_once)
+        return self.config.program.argv, self.full_environment(self.allowed)
 
     def full_environment(self, variables: Variables) -> Variables:
         """Return the variables together with the inherited ones, after the filter."""

@@ -3,17 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, cast
 
 from pyconsul_support.system.terminal import printable
-from pyconsul_toolkit.status_command import format_status
+from pyconsul_toolkit.status_command import fetch_status, format_document
 
 
-def fetch(address: str, *, as_json: bool = False) -> str:
-    """Fetch and format the status of the instance at ``address``; raises ToolError."""
-    return format_status(
-        address, dict[str, Any], overview, "an envconsul", as_json=as_json
+def fetch(address: str, *, as_json: bool = False) -> tuple[str, bool]:
+    """Return the status of the instance at ``address``, and whether it is healthy.
+
+    Raises ToolError.
+    """
+    document: Any = fetch_status(address)
+    text = format_document(
+        document, address, dict[str, Any], overview, "an envconsul", as_json=as_json
     )
+    return text, isinstance(document, dict) and not cast("Any", document).get("problem")
 
 
 def overview(status: Mapping[str, Any]) -> str:
@@ -32,4 +37,6 @@ def overview(status: Mapping[str, Any]) -> str:
     ]
     if status["missing"]:
         rows.append(("missing", ", ".join(status["missing"])))
+    if problem := status.get("problem"):
+        rows.append(("problem", problem))
     return "".join(f"{name:<10}{printable(text)}\n" for name, text in rows)

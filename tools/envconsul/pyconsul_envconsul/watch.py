@@ -20,6 +20,7 @@ from pyconsul_client.transport import HttpTransport
 from pyconsul_client.view import Rules, Views
 
 from .fetch import TIMEOUT, Blocking
+from .partial_prefix import partial_prefix_error
 from .sources import KeyValues, describe
 
 if TYPE_CHECKING:
@@ -68,13 +69,15 @@ class Watch:
         self._queries = {query_of(s.query): s.query for s in state.config.sources}
         self._views: Views | None = None
         self._fallbacks: Results = {}
+        self._error = ""
+        """Why the queries are not running."""
 
     def problem(self) -> str:
         """Return why a query is failing, or ``""``."""
         for view in map(self._views.get, self._queries) if self._views else ():
             if view.error is not None:
                 return f"{view.query.path}: {explained(view.error, view.query.path)}"
-        return self._denial()
+        return self._error or self._denial()
 
     def _denial(self) -> str:
         """Return an error if there is no token and no source is readable, or ``""``."""
@@ -88,13 +91,24 @@ class Watch:
         """Watch until cancelled."""
         while True:
             try:
-                await self._watch()
+                self._error = await self._check_new_prefixes()
+                if not self._error:
+                    await self._watch()
             except Exception as error:  # For example, invalid TLS files.
-                reason = f"{type(error).__name__}: {_first_error(error)}"
-                self._config.logger.error(f"watching: {reason}; starting again")
+                self._error = f"{type(error).__name__}: {_first_error(error)}"
             finally:
                 self._views = None
+            self._config.logger.error(f"watching: {self._error}; starting again")
             await asyncio.sleep(RESTART_S)
+
+    async def _check_new_prefixes(self) -> str:
+        """Return an error if a reload has added a prefix that a start would reject."""
+        state = self._state
+        new = [s for s in self._config.sources if s.query not in state.results]
+        if not (new and state.results):
+            return ""
+        async with Concurrent(self._config.options) as io:
+            return await partial_prefix_error(new, io)
 
     async def _watch(self) -> None:
         config, self._fallbacks = self._config, self._state.fallbacks()

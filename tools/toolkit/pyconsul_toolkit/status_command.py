@@ -47,9 +47,22 @@ def format_status[T](
     ``overview`` formats the document, which has the type ``kind``. ``tool`` is the
     tool's name with its article. Raises ToolError (exit status 14) on failure.
     """
+    document = fetch_status(address)
+    return format_document(document, address, kind, overview, tool, as_json=as_json)
+
+
+def format_document[T](
+    document: object,
+    address: str,
+    kind: type[T],
+    overview: Callable[[T], str],
+    tool: str,
+    *,
+    as_json: bool = False,
+) -> str:
+    """Format a document that has been fetched, as ``format_status`` does."""
     import msgspec
 
-    document = fetch_status(address)
     if as_json:
         return json.dumps(document, indent=2) + "\n"
     try:
