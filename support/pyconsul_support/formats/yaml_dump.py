@@ -30,8 +30,8 @@ _NUMBER = re.compile(
 _BINARY = "tag:yaml.org,2002:binary"
 
 
-class Ordered(dict[str, Any]):
-    """A dict whose keys ``to_yaml`` writes in insertion order instead of sorted."""
+class Ordered(dict[Any, Any]):
+    """A dict whose keys ``to_yaml`` writes in their order and with their types."""
 
 
 def to_yaml(value: Any) -> str:
@@ -57,10 +57,11 @@ def to_yaml(value: Any) -> str:
         if depth > DEPTH_MAX:
             raise ValueError(f"to_yaml: nested deeper than {DEPTH_MAX}")
         if isinstance(value, dict):
-            pairs = {str(k): v for k, v in cast("dict[Any, Any]", value).items()}
+            pairs = cast("dict[Any, Any]", value)
             keys = list(pairs)
             if not isinstance(value, Ordered):
-                keys.sort(key=functools.cmp_to_key(_compared))
+                pairs = {str(key): item for key, item in pairs.items()}
+                keys = sorted(pairs, key=functools.cmp_to_key(_compared))
             yield events.MappingStartEvent(None, None, True, flow_style=False)
             for key in keys:
                 yield scalar(key)

@@ -305,3 +305,10 @@ def test_every_key_and_flag_overrides_the_environment(tmp_path, nomad):
         "-nomad-transport-tls-handshake-timeout=1s",
     )
     assert rendered(tmp_path, PASSWORD + "!", *flags, **wrong) == "hunter2!"
+
+
+def test_a_lock_is_a_variable_without_items(nomad, tmp_path):
+    nomad.ask("PUT", "var/lock?lock-acquire&namespace=team", {"Lock": {}})
+    env = nomad.env | {"NOMAD_TOKEN": nomad.token}
+    text = '{{ with nomadVar "lock@team" }}items{{ else }}none{{ end }}'
+    assert rendered(tmp_path, text, **env) == "none"

@@ -10,9 +10,9 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-CASES: dict[str, Any] = json.loads(
-    (Path(__file__).parents[2] / "data" / "ctmpl" / "cases.json").read_text()
-)
+import pytest
+
+DATA = Path(__file__).parents[2] / "data" / "ctmpl"
 
 
 def run_template(folder: Path, address: str, *options: str) -> tuple[int, str]:
@@ -33,25 +33,26 @@ def run_template(folder: Path, address: str, *options: str) -> tuple[int, str]:
     return done.returncode, done.stderr
 
 
-def load_fixture(agent: Any) -> None:
-    fixture = CASES["fixture"]
+def load_fixture(agent: Any, fixture: dict[str, Any]) -> None:
     for key, value in fixture["kv"].items():
         agent.put(f"/v1/kv/{key}", value.encode())
     for record in fixture["catalog_register"]:
         agent.put("/v1/catalog/register", record)
 
 
+@pytest.mark.parametrize("name", ["cases.json", "missing-data.json"])
 def test_the_command_renders_recorded_templates(
-    agents: Callable[..., Any], tmp_path: Path
+    agents: Callable[..., Any], tmp_path: Path, name: str
 ) -> None:
+    recorded = json.loads((DATA / name).read_text())
     agent = agents("-dev")
-    load_fixture(agent)
+    load_fixture(agent, recorded["fixture"])
     address = f"127.0.0.1:{agent.ports['http']}"
     # A service of its own in the recorded outputs: the server's RPC port.
     own = str(agent.ports["server"])
     expected: dict[Path, str] = {}
     options: list[str] = []
-    for number, case in enumerate(c for c in CASES["cases"] if c["exit"] == 0):
+    for number, case in enumerate(c for c in recorded["cases"] if c["exit"] == 0):
         source, output = tmp_path / f"{number}.ctmpl", tmp_path / f"{number}.out"
         source.write_text(case["template"])
         options += ["-template", f"{source}:{output}"]

@@ -7,6 +7,8 @@ from typing import Any
 
 import pytest
 from ctmpl_fixture import CASES, NEWER_CASES, render
+from differential.templates.renderers import WAITS, ours
+from differential.templates.servers import RECORDED
 
 from pyconsul_template.errors import TemplateError
 
@@ -52,3 +54,12 @@ def test_recorded_case_of_newer_programs(case: dict[str, Any]) -> None:
         render(case["template"])
     assert caught.value.line == case["line"]
     assert caught.value.text.startswith(case["error"])
+
+
+@pytest.mark.parametrize("group", sorted({case["group"] for case in RECORDED["cases"]}))
+def test_recorded_cases_with_missing_data(group: str) -> None:
+    cases = [case for case in RECORDED["cases"] if case["group"] == group]
+    results = {case["template"]: ours(case["template"]) for case in cases}
+    assert WAITS not in {result.error for result in results.values()}
+    outputs = {text: result.output for text, result in results.items()}
+    assert outputs == {case["template"]: case.get("output") for case in cases}

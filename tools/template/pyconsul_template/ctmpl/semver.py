@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from pyconsul_template.ctmpl.values import Labelled
+from pyconsul_template.ctmpl.gotypes.records import Version
 from pyconsul_template.errors import GoExecError
 
 _VERSION = re.compile(
@@ -30,7 +30,7 @@ def _version(text: str) -> _Version:
     return int(match[1]), int(match[2] or 0), int(match[3] or 0), parts
 
 
-def semver(text: str) -> Labelled:
+def semver(text: str) -> Version:
     """Parse a semantic version into fields such as ``Major``, ``Minor`` and ``Patch``.
 
     In a template, the result prints as the full version string.
@@ -38,13 +38,13 @@ def semver(text: str) -> Labelled:
     match = _VERSION.fullmatch(text.strip())
     major, minor, patch, _ = _version(text)
     before, build = (match[4] or "", match[5] or "") if match else ("", "")
-    marks = f"-{before}" * bool(before) + f"+{build}" * bool(build)
-    return Labelled(
-        f"{major}.{minor}.{patch}{marks}",
-        {
-            **{"Major": major, "Minor": minor, "Patch": patch},
-            **{"Prerelease": before, "Metadata": build, "Original": text},
-        },
+    return Version(
+        Major=major,
+        Minor=minor,
+        Patch=patch,
+        Prerelease=before,
+        Metadata=build,
+        Original=text,
     )
 
 

@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING, Any, cast
 import msgspec
 
 from pyconsul_template.ctmpl.encode import DEPTH_MAX
+from pyconsul_template.ctmpl.gotypes.core import is_nil
+from pyconsul_template.ctmpl.gotypes.records import struct_values
 from pyconsul_template.ctmpl.printf import printf
 from pyconsul_template.ctmpl.values import (
     check_length,
@@ -17,7 +19,6 @@ from pyconsul_template.ctmpl.values import (
     print_values,
     printed,
     println_values,
-    struct_values,
     type_name,
 )
 from pyconsul_template.ctmpl.verbs import go_syntax
@@ -39,6 +40,8 @@ def _dumped(value: Any, depth: int) -> str:
     if value is None:
         return "(interface {}) <nil>"
     kind, inner = f"({type_name(value)})", depth + 1
+    if is_nil(value):
+        return f"{kind} <nil>"
     if isinstance(value, str):
         size = f" (len={len(go_bytes(value))})" if value else ""
         return f"{kind}{size} {go_syntax(str(value))}"

@@ -9,6 +9,7 @@ from msgspec import Struct
 from pyconsul_client.records import HealthCheck
 from pyconsul_template.data.nomad_records import NomadService, VariableMetadata
 from pyconsul_template.data.records import (
+    EMPTY_IN_GO,
     Instance,
     NodeDetail,
     NodeRecord,
@@ -39,7 +40,7 @@ class RecordType(Struct, frozen=True):
         if self.is_list or (hasattr(self.kind, name) and not is_go):
             return ""
         known = [own for own in spellings(self.kind) if own[0].isupper() or not is_go]
-        if name in known:
+        if name in known or (is_go and (self.kind, name) in EMPTY_IN_GO):
             return ""
         return f"{self.kind.__name__} has no field {name!r}{did_you_mean(name, known)}"
 

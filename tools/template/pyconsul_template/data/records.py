@@ -75,6 +75,9 @@ NO_MAP: Mapping[str, Any] = {}
 as null.
 """
 
+EMPTY_IN_GO = {(HealthCheck, name) for name in ("Namespace", "Partition", "PeerName")}
+"""The fields that a record lacks, and that Go templates read as an empty string."""
+
 
 @cache
 def spellings(kind: type[msgspec.Struct]) -> Mapping[str, str]:

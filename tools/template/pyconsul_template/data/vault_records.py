@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from pyconsul_template.data.records import Record
+from pyconsul_template.data.records import NO_MAP, Record
 from pyconsul_toolkit.vault.records import Secret
 
 log = logging.getLogger("pyconsul_template")
@@ -117,7 +117,8 @@ def _record(secret: Secret, number: Callable[[str], Any] | None) -> SecretRecord
 
 def go_secret(secret: Secret) -> SecretRecord:
     """Convert a Vault secret to a Go template record, with numbers kept as text."""
-    return _record(secret, Number)
+    record = _record(secret, Number)
+    return record if record.data else msgspec.structs.replace(record, data=NO_MAP)
 
 
 def python_secret(secret: Secret) -> SecretRecord:

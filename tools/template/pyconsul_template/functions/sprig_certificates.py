@@ -14,6 +14,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from pyconsul_support.formats.gobase64 import decode_leniently
 from pyconsul_support.system.x509_signing import sign
+from pyconsul_template.ctmpl.gotypes.core import Fields
 
 Names = Sequence[str] | None
 _GENERATORS: dict[str, Callable[[], Any]] = {
@@ -22,6 +23,11 @@ _GENERATORS: dict[str, Callable[[], Any]] = {
     "ecdsa": lambda: ec.generate_private_key(ec.SECP256R1()),
     "ed25519": ed25519.Ed25519PrivateKey.generate,
 }
+
+
+class _Certificate(Fields):
+    __slots__ = ()
+    GO_NAME = "sprig.certificate"
 
 
 def private_key(kind: str) -> str:
@@ -40,7 +46,7 @@ def custom_certificate(certificate: str, key: str) -> dict[str, str]:
     certificate, key = (decode_leniently(part).decode() for part in (certificate, key))
     x509.load_pem_x509_certificate(certificate.encode())
     _load_key(key)
-    return {"Cert": certificate, "Key": key}
+    return _Certificate(Cert=certificate, Key=key)
 
 
 def authority(name: str, days: int, key: str = "") -> dict[str, str]:
@@ -121,7 +127,7 @@ def _issue(
         names = x509.SubjectAlternativeName(alternatives)
         builder = builder.add_extension(names, critical=False)
     pem = sign(builder, signer, parent).public_bytes(serialization.Encoding.PEM)
-    return {"Cert": pem.decode(), "Key": _key_pem(key)}
+    return _Certificate(Cert=pem.decode(), Key=_key_pem(key))
 
 
 def _load_key(pem: str) -> Any:

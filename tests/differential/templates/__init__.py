@@ -1,0 +1,1 @@
+"""Generated Go templates on full, reduced and empty data."""
