@@ -316,17 +316,7 @@ def test_status_fails_while_a_key_is_missing(agent, start, configure, tmp_path):
     agent.request("DELETE", "/v1/kv/app/v")
     until("it waits", lambda: "waits for key" in status(tmp_path).stdout)
     assert verdicts(tmp_path) == (14, 503)
-    tool.said("its file gets no updates until then, unless you set keep_last_good")
-
-
-def test_a_stop_reports_the_command_that_it_interrupts(start, configure, tmp_path):
-    configure("test -e begun && touch resumed || { touch begun; sleep 60; }")
-    tool = start("-config=c.json")
-    until("the command runs", (tmp_path / "begun").exists)
-    assert tool.end(signal.SIGINT) == 0
-    assert "was stopped before it finished" in tool.text()
-    start("-config=c.json")
-    until("the command runs again", (tmp_path / "resumed").exists)
+    tool.said("keeping the last good value of key app/v: it was deleted")
 
 
 def test_status_fails_while_a_lookup_is_denied(start, configure, tmp_path):

@@ -40,6 +40,12 @@ _DENIALS = (ANONYMOUS_DENIED, DENIED, UNREADABLE)
 _FILES = ("ca_file", "ca_path", "client_cert", "client_key")
 
 
+def is_same_agent(old: Options, new: Options) -> bool:
+    """Return whether results from before a reload still apply with new options."""
+    names = ("url", "socket_path", "namespace")
+    return all(getattr(old, name) == getattr(new, name) for name in names)
+
+
 def connection_key(settings: Settings) -> tuple[Any, ...]:
     """Return a value that changes if the connection to Consul must be recreated.
 
@@ -120,9 +126,7 @@ class Connection:
         ``options`` holds the new connection's settings. The returned dict is empty if
         they refer to a different agent or namespace than this connection does.
         """
-        own = self.client.options
-        names = ("url", "socket_path", "namespace")
-        is_same = all(getattr(own, name) == getattr(options, name) for name in names)
+        is_same = is_same_agent(self.client.options, options)
         return self.views.results() if is_same else {}
 
     def denials(self, queries: Iterable[Query]) -> dict[Query, str]:

@@ -10,6 +10,7 @@ from msgspec import Struct
 
 from pyconsul_support.limits import Limit
 from pyconsul_template.data.source import Entry
+from pyconsul_template.errors import TemplateError
 from pyconsul_template.settings.plans import TemplatePlan
 
 NO_VARIABLES: Mapping[str, Any] = {}
@@ -79,6 +80,10 @@ class RenderedFiles(Struct, frozen=True):
     """The paths of all items, complete or not; ``None`` while the items are unknown."""
     writes: Mapping[Path, tuple[Write, ...]] = {}
     """The ``writeToFile`` calls of the items that made any, by the item's path."""
+
+
+Render = tuple[Rendered | RenderedFiles | TemplateError, Outcome[Entry]]
+"""A render's output or error, and the queries that the template must follow."""
 
 
 class Output(Struct, frozen=True):
