@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
@@ -20,6 +21,9 @@ from pyconsul_template.data.result import (
 from pyconsul_template.data.source import Entry
 from pyconsul_template.errors import TemplateError
 from pyconsul_template.settings.plans import TemplateSource
+
+_MISSING_VALUE = re.compile(rb"<no value>|%![a-zA-Z]\(<nil>\)")
+"""What a Go template's action and ``printf`` print for a missing field."""
 
 
 class CompiledTemplate(ABC):
@@ -49,7 +53,22 @@ class CompiledTemplate(ABC):
             raise TemplateError(self._label, None, f"over {OUTPUT_BYTES_MAX} bytes")
         skips_writes = lookups.is_incomplete() or self.source.is_dry
         writes = () if skips_writes else tuple(self._queued_writes())
+        if lookups.reads_secrets and not lookups.is_incomplete():
+            self._reject_missing_values("the output", content)
+            for write in writes:
+                self._reject_missing_values("a file of writeToFile", write.content)
         return Rendered(content, lookups.outcome(), writes)
+
+    def _reject_missing_values(self, what: str, content: bytes) -> None:
+        """Keep a field that a secret has lost from replacing a working credential."""
+        if found := _MISSING_VALUE.search(content):
+            line = content.count(b"\n", 0, found.start()) + 1
+            raise TemplateError(
+                self._label,
+                None,
+                f"line {line} of {what} has {found[0].decode()}, and the template "
+                "reads a secret; add the missing field, or give it a default",
+            )
 
     @abstractmethod
     def lint(self) -> list[TemplateError]:

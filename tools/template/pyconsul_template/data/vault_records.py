@@ -26,7 +26,14 @@ class Number(str):
     __slots__ = ()
 
 
-class VersionedData(dict[str, Any]):
+class SecretFields(dict[str, Any]):
+    """A secret's fields in Jinja2, where printing a missing one is an error."""
+
+    __slots__ = ()
+    GO_NAME = "map[string]interface {}"
+
+
+class VersionedData(SecretFields):
     """The ``Data`` map of a KV version 2 secret.
 
     It logs a warning if a template reads ``.Data.name`` instead of ``.Data.data.name``.
@@ -123,7 +130,11 @@ def go_secret(secret: Secret) -> SecretRecord:
 
 def python_secret(secret: Secret) -> SecretRecord:
     """Convert a Vault secret to a Jinja2 record, with numbers as int or float."""
-    return _record(secret, None)
+    record = _record(secret, None)
+    if type(record.data) is not VersionedData:
+        return msgspec.structs.replace(record, data=SecretFields(record.data))
+    record.data["data"] = SecretFields(record.data["data"])
+    return record
 
 
 def secret_names(secret: Secret) -> list[str]:

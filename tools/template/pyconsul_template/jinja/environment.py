@@ -28,6 +28,7 @@ from pyconsul_template.data.lookups import QueryTracker
 from pyconsul_template.data.modifications import Modifications
 from pyconsul_template.data.pending import PENDING, NotReady, Pending, joined
 from pyconsul_template.data.records import Row, spellings
+from pyconsul_template.data.vault_records import SecretFields
 from pyconsul_template.functions.helpers import to_json
 from pyconsul_template.jinja import builtins, header
 from pyconsul_template.jinja.compiler import FIELDS, RECORDS, TemplateCompiler
@@ -49,6 +50,15 @@ _PRINTABLE_TYPES = frozenset((*RECORDS, Pending, str, int, float, bool))
 
 _WITHOUT_VALUE = (Undefined, Pending)
 _SPELLINGS = {kind: spellings(kind) for kind in RECORDS}
+
+
+class _MissingField(Undefined):
+    """A secret's missing field, which can be tested but must not print as empty."""
+
+    __slots__ = ()
+
+    def __str__(self) -> str:
+        self._fail_with_undefined_error()
 
 
 class Missing(StrictUndefined):
@@ -76,6 +86,8 @@ class Missing(StrictUndefined):
         """
         if self.is_denied:
             return self
+        if isinstance(self._undefined_obj, SecretFields):
+            return _MissingField(f'map has no entry for key "{self._undefined_name}"')
         return Undefined(
             self._undefined_hint, self._undefined_obj, self._undefined_name
         )
