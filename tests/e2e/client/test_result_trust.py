@@ -211,8 +211,9 @@ def test_a_hidden_first_list_that_names_nothing_can_be_kept_as_empty(tenant, que
     ("lookups", "setting", "output"),
     [
         ("services()", "", "0"),
-        ("ls(N) + service(N)", "", "2"),
-        ("ls(N ~ '/none') + service(N)", "", "0"),
+        ("ls(N) + service(N)", "", None),
+        ("ls(N ~ '/none') + service(N)", "", None),
+        ("ls(N) + service(N)", "keep_hidden = false", "2"),
         ("service('none')", "", "0"),
         ("service(N) + service('none')", "", None),
         ("service(N)[0].tags", "", None),
@@ -221,7 +222,7 @@ def test_a_hidden_first_list_that_names_nothing_can_be_kept_as_empty(tenant, que
         ("ls(N) + service(N)", "error_on_denied_lookup = true", None),
     ],
 )
-def test_a_template_needs_one_readable_name(
+def test_a_single_render_fails_for_a_denied_list(
     tenant, start, tmp_path, lookups, setting, output
 ):
     tenant.allow("", without="service")

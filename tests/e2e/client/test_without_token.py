@@ -52,18 +52,29 @@ def render(tenant, tmp_path, lookups, *flags):
         ("node", "nodes()", "", None),
         ("service", "services()", "-keep-hidden=false", "0"),
         ("service", "service(N)", "-keep-hidden=false", "0"),
-        ("service", "service(N) + ls(N ~ '/none')", "", "0"),
-        ("service", "service(N) + [key(N ~ '/none', '')]", "", "1"),
-        ("service", "service(N) + [file('token')]", "", "1"),
+        ("service", "service(N) + ls(N)", "", None),
+        ("service", "service(N) + ls(N)", "-keep-hidden=false", "1"),
+        ("", "service(N ~ '-none') + ls(N ~ '/none')", "", "0"),
         ("service", "service(N) + ls(N)", "-error-on-denied-lookup", None),
         ("", "service(N ~ '-none')", "-error-on-denied-lookup", "0"),
     ],
 )
-def test_a_template_needs_one_readable_source(
+def test_a_single_render_fails_for_an_unreadable_list(
     tenant, tmp_path, without, lookups, flag, output
 ):
     tenant.allow("", without)
     assert render(tenant, tmp_path, lookups, *flag.split()) == output
+
+
+@pytest.mark.parametrize(
+    "other", ["ls(N ~ '/none')", "[key(N ~ '/none', '')]", "[file('token')]"]
+)
+def test_a_running_template_needs_only_one_readable_source(tenant, tmp_path, other):
+    tenant.allow("", "service")
+    text = f"{{{{ service(N) | length }}}}{{% do {other} %}}"
+    (tmp_path / "in.j2").write_text(text.replace("N", repr(tenant.name)))
+    child = "-exec=cat file"
+    assert run("pyconsul-template", "-template=in.j2:file", child).stdout == "0"
 
 
 @pytest.mark.parametrize("tenant", ["default"], indirect=True)

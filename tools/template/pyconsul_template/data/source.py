@@ -440,6 +440,11 @@ def empty_services(used: Collection[Entry]) -> list[Entry]:
     return [entry for entry in services if not (entry.view.data or entry.omission)]
 
 
+def all_denied(used: Iterable[Entry]) -> frozenset[Entry]:
+    """Return a render's lists that are empty only as far as its token can see."""
+    return frozenset(e for e in used if e.omission in (DENIED, ANONYMOUS_DENIED))
+
+
 def wholly_denied(used: Iterable[Entry]) -> frozenset[Entry]:
     """Return a render's hidden services and prefixes if its token can read none."""
     denied: list[Entry] = []
