@@ -284,6 +284,30 @@ def test_a_follower_does_not_write_what_its_leader_is_denied(tenant, start, tmp_
     assert not (tmp_path / "file").exists()
 
 
+def test_a_follower_is_unhealthy_while_its_leader_cannot_read(tenant, start, tmp_path):
+    def allow(*kinds):
+        kinds += "key", "session", "agent", "node"
+        tenant.grant(" ".join(f'{k}_prefix "" {{ policy = "write" }}' for k in kinds))
+
+    def health():
+        return request("GET", "/health", options=resolve({}, address=address))
+
+    allow("service")
+    (tmp_path / "in.ctmpl").write_text(f'{{{{ len (service "{tenant.name}") }}}}')
+    (tmp_path / "c.hcl").write_text('block_query_wait = "1s"')
+    for role in ("leader", "follower"):
+        address = f"127.0.0.1:{free_port()}"
+        flags = "-config=c.hcl", f"-status-addr={address}", f"-template=in.ctmpl:{role}"
+        start("pyconsul-template", "-dedup", *flags)
+        until(lambda role=role: (tmp_path / role).read_text() == "2")
+    assert health()[0] == 200
+    allow()
+    until(lambda: b"the deduplication leader cannot read service" in health()[2])
+    assert health()[0] == 503
+    allow("service")
+    until(lambda: health()[0] == 200, seconds=40)
+
+
 def test_envconsul_can_treat_hidden_keys_as_deleted(tenant, start, tmp_path):
     child = "env | grep -c '^[ab]1=' >count; exec sleep 120"
     tenant.allow("c")

@@ -101,14 +101,14 @@ def test_shared_answers_survive_the_way_through_kv() -> None:
     shared = []
     for query, data in queries.items():
         views.answer(query, data)
-        one = SharedResult(query, views.get(query)).share()
+        one = SharedResult(query, views.get(query), lambda: None).share()
         assert one is not None
         shared.append(one)
     values = pack(shared)
     found = unpack(values)
     assert found is not None
     for query, data in queries.items():
-        follower = SharedResult(query, None)
+        follower = SharedResult(query, None, lambda: None)
         assert not follower.ready
         assert follower.update(found[query.path, query.params])
         assert follower.ready

@@ -16,6 +16,7 @@ import hashlib
 import logging
 import zlib
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from typing import Any
 
 import msgspec
@@ -25,7 +26,12 @@ from pyconsul_client.errors import ClientError
 from pyconsul_client.locks import Lock, LockRules
 from pyconsul_client.queries import Kind, Query, decode
 from pyconsul_client.records import KVPair
-from pyconsul_template.data.source import QueryResult, StoredResult, ViewsLike
+from pyconsul_template.data.source import (
+    QueryResult,
+    StoredResult,
+    ViewsLike,
+    describe,
+)
 from pyconsul_template.settings.plans import Settings
 from pyconsul_template.settings.schema import DedupBlock
 
@@ -39,6 +45,10 @@ DATA_BYTES_MAX = 256 * 1024 * 1024
 COALESCE_S = 0.1
 """Changes within this many seconds are published together."""
 RETRY_S = 1.0
+FAILURE_POLL_S = 2.0
+"""Seconds after which the leader publishes that a query fails or has recovered."""
+FAILING = "failing"
+"""The key that names a query which fails on the leader, while there is one."""
 
 Key = tuple[str, tuple[tuple[str, str], ...]]
 
@@ -118,10 +128,15 @@ class SharedResult:
     leader has published.
     """
 
-    __slots__ = ("_published", "_query", "inner")
+    __slots__ = ("_follower_error", "_published", "_query", "inner")
 
-    def __init__(self, query: Query, inner: QueryResult | None) -> None:
-        self._query = query
+    def __init__(
+        self,
+        query: Query,
+        inner: QueryResult | None,
+        follower_error: Callable[[], Exception | None],
+    ) -> None:
+        self._query, self._follower_error = query, follower_error
         self.inner = inner
         """This instance's own blocking query, or ``None`` while it is a follower."""
         self._published = StoredResult()
@@ -146,12 +161,8 @@ class SharedResult:
 
     @property
     def error(self) -> Exception | None:
-        """The error of this process's last Consul request for the query, or ``None``.
-
-        It is always ``None`` while this process is a deduplication follower, because a
-        follower does not run the query itself.
-        """
-        return None if self.inner is None else self.inner.error
+        """Why the result might be outdated, or ``None``."""
+        return self._follower_error() if self.inner is None else self.inner.error
 
     @property
     def omission(self) -> str:
@@ -226,6 +237,7 @@ class DedupViews:
         self._data_query = client.queries.kv_prefix(f"{self._prefix}data/")
         self._results: dict[Query, SharedResult] = {}
         self._bundle: dict[Key, _Shared] = {}
+        self._leader_error: ClientError | None = None
         self._is_leader = False
         self._dirty = asyncio.Event()
         self._published: dict[str, bytes] = {}
@@ -236,13 +248,23 @@ class DedupViews:
         if answer is not None:
             return answer
         is_own = self._is_leader or not is_shareable(query)
-        answer = SharedResult(query, self._views.get(query) if is_own else None)
+        inner = self._views.get(query) if is_own else None
+        answer = SharedResult(query, inner, self._follower_error)
         shared = self._bundle.get((query.path, query.params))
         if not is_own and shared is not None:
             answer.update(shared)
         self._results[query] = answer
         self._dirty.set()
         return answer
+
+    def _follower_error(self) -> Exception | None:
+        return self._views.get(self._data_query).error or self._leader_error
+
+    def _failing(self) -> bytes | None:
+        """Return the name of a shared query that fails, if there is one."""
+        failing = (q for q, own in self._results.items() if own.error)
+        name = next(map(describe, filter(is_shareable, failing)), None)
+        return None if name is None else name.encode("utf-8", "replace")
 
     def keep(self, queries: set[Query]) -> None:
         """Stop tracking every query that is not in ``queries``."""
@@ -296,13 +318,18 @@ class DedupViews:
 
     async def _lead(self, lock: Lock) -> None:
         self._is_leader = True
-        self._published = {}
+        # An earlier leader can have left the key.
+        self._published = {FAILING: b""}
         for query, answer in self._results.items():
             if answer.inner is None:
                 answer.inner = self._views.get(query)
         self._dirty.set()
         while True:
-            await self._dirty.wait()
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._dirty.wait(), FAILURE_POLL_S)
+            is_published = self._failing() == self._published.get(FAILING)
+            if is_published and not self._dirty.is_set():
+                continue
             await asyncio.sleep(COALESCE_S)
             self._dirty.clear()
             lock.check()
@@ -325,6 +352,8 @@ class DedupViews:
         ]
         shared.sort(key=lambda result: (result.path, result.params))
         values = pack(shared)
+        if failing := self._failing():
+            values[FAILING] = failing
         for name, value in values.items():
             if self._published.get(name) != value:
                 await self._client.kv.put(f"{self._prefix}data/{name}", value)
@@ -335,10 +364,16 @@ class DedupViews:
     def _read_bundle(self) -> None:
         pairs: list[KVPair] | None = self._views.get(self._data_query).data
         start = len(self._prefix) + len("data/")
-        results = unpack({pair.key[start:]: pair.raw for pair in pairs or ()})
+        values = {pair.key[start:]: pair.raw for pair in pairs or ()}
+        results = unpack(values)
         if results is None or self._is_leader:
             return
-        self._bundle = results
+        self._bundle, self._leader_error = results, None
+        if failing := values.get(FAILING):
+            name = failing.decode("utf-8", "replace")
+            self._leader_error = ClientError(
+                f"the deduplication leader cannot read {name}"
+            )
         for query, answer in list(self._results.items()):
             shared = results.get((query.path, query.params))
             if answer.inner is None and shared is not None:
