@@ -74,6 +74,9 @@ class Daemon(Lifecycle):
         self._loop = asyncio.get_running_loop()
         self.stopped: asyncio.Future[int] = self._loop.create_future()
         """Resolves to the number of the signal that stops the tool."""
+        self.stop_repeated = asyncio.Event()
+        """Set by the second stop signal."""
+        self._has_stop_signal = False
         self.reload_requested = asyncio.Event()
         self._signals: set[int] = set()
         self._interruptible: asyncio.Task[Any] | None = None
@@ -104,8 +107,15 @@ class Daemon(Lifecycle):
         for number in previous - self._signals:
             signals.remove_handler(self._loop, number)
 
+    def count_stop_signal(self) -> None:
+        """Record a stop signal, also one that the tool only forwards to its child."""
+        if self._has_stop_signal:
+            self.stop_repeated.set()
+        self._has_stop_signal = True
+
     def stop(self, number: int) -> None:
         """Stop the tool because of the signal ``number``."""
+        self.count_stop_signal()
         if not self.stopped.done():
             self.stopped.set_result(number)
         elif self._interruptible is not None:

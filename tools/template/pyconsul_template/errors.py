@@ -66,6 +66,10 @@ class CommandError(Exception):
     """A configured command failed, timed out or could not be started."""
 
 
+class KilledCommandError(CommandError):
+    """A timeout or a signal ended a command before it could report a result."""
+
+
 class UnavailableFunction:
     """A stub for a denied or unsupported template function; calling it raises an error.
 

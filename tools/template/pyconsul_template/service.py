@@ -16,6 +16,7 @@ import logging
 import signal
 import sys
 from collections.abc import AsyncGenerator, Callable
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -55,6 +56,9 @@ log = logging.getLogger("pyconsul_template")
 EXPLAIN_S = 30.0
 """Seconds for which ``-explain`` waits for data before it reports what is missing."""
 SYSTEMCTL_POLL_S = 1.0
+STOP_WAIT_S = 30.0
+"""Seconds for which a stop waits for the checks and commands that are running."""
+STOP_NOTICE_S = 1.0
 QUIET_S = 0.2
 """Configuration file changes within this many seconds cause a single reload."""
 
@@ -271,6 +275,7 @@ class Service:
         """Forward SIGTERM to the children, or stop the tool if none is running."""
         if any(child.pid for child in self._children):
             self._daemon.systemd.stopping()
+            self._daemon.count_stop_signal()
             self._is_terminated = True
             self._forward_signal(number)
         else:
@@ -318,11 +323,6 @@ class Service:
                 status = await self._wait_for_end(work, reload)
             if status is not None:
                 return status
-            error = reload.exception()
-            if error is not None:
-                log.error("%s", error)
-                is_config = isinstance(error, ConfigError)
-                return await self._stop_children(BAD_CONFIG if is_config else FAILED)
             await self._apply_settings(reload.result())
 
     async def _wait_for_end(
@@ -347,14 +347,14 @@ class Service:
                         await self._wait_for_other_children()
                         if child.exit_signal == signal.SIGTERM:
                             status = self._stop_status()
-                    return await self._stop_children(status)
+                    return await self._shut_down(status)
             if self._daemon.stopped.done():
                 log.info("stopped")
                 self._daemon.systemd.stopping()
                 # A script must not continue as if the files had been written.
                 is_unfinished = self._settings.once and not self._has_rendered(work)
                 status = STOPPED if is_unfinished else self._stop_status()
-                status = await self._stop_children(status)
+                status = await self._shut_down(status)
                 # A script must not mistake an interrupted child for a successful one.
                 is_interrupted = self._daemon.stopped.result() == signal.SIGINT
                 if is_interrupted and any(c.has_failed for c in children):
@@ -365,7 +365,34 @@ class Service:
                 if status or not any(child.is_started for child in children):
                     return await self._stop_children(status)
             if reload.done():
-                return None
+                if (error := reload.exception()) is None:
+                    return None
+                log.error("%s", error)
+                is_config = isinstance(error, ConfigError)
+                return await self._shut_down(BAD_CONFIG if is_config else FAILED)
+
+    async def _shut_down(self, status: int) -> int:
+        """Stop the children, let running commands finish, and return the exit status.
+
+        The files are updated until the children have exited, because those can still
+        serve requests.
+        """
+        if runner := self._runner:
+            runner.delivery.commands.is_stopping = True
+        status = await self._stop_children(status)
+        if runner and runner.is_passing:
+            repeated = self._daemon.stop_repeated.wait()
+            async with background(runner.pause(), repeated) as tasks:
+                wait = partial(asyncio.wait, tasks, return_when=asyncio.FIRST_COMPLETED)
+                done, _ = await wait(timeout=STOP_NOTICE_S)
+                if not done:
+                    log.warning(
+                        "waiting up to %gs for the running command; repeat the stop "
+                        "signal to kill it",
+                        STOP_WAIT_S,
+                    )
+                    await wait(timeout=STOP_WAIT_S - STOP_NOTICE_S)
+        return status
 
     def _has_rendered(self, work: asyncio.Task[int]) -> bool:
         has_child = any(child.is_started for child in self._children)

@@ -15,7 +15,7 @@ from collections.abc import Mapping
 
 from pyconsul_support.platform.signals import name_of
 from pyconsul_support.runtime.notify import socket_variable
-from pyconsul_template.errors import CommandError
+from pyconsul_template.errors import CommandError, KilledCommandError
 from pyconsul_template.settings.plans import DEFAULT_TIMEOUT_S, Command
 
 log = logging.getLogger("pyconsul_template")
@@ -47,8 +47,8 @@ async def run_command(command: Command, environment: Mapping[str, str]) -> None:
             grace = command.kill_timeout_s if command.kill_signal else 0.0
             await child.stop(command.kill_signal, grace)
             text = f"{command}: timed out after {command.timeout_s:g}s, killed"
-            raise CommandError(text)
+            raise KilledCommandError(text)
     if status < 0:
-        raise CommandError(f"{command}: terminated by {name_of(-status)}")
+        raise KilledCommandError(f"{command}: terminated by {name_of(-status)}")
     if status:
         raise CommandError(f"{command}: exit status {status}")
