@@ -174,7 +174,7 @@ class Service:
                 is_waiting = has_descendant("systemctl")
                 # A start needs all files. A reload only lets a quick call finish.
                 is_reload = self._daemon.has_reloaded
-                is_due = was_waiting if is_reload else runner.engine.all_rendered()
+                is_due = was_waiting if is_reload else runner.is_ready
                 if is_waiting and is_due:
                     systemd.ready()
             await asyncio.sleep(SYSTEMCTL_POLL_S)
@@ -490,11 +490,13 @@ class Service:
         self._start_children()
 
     def _start_children(self) -> None:
+        assert self._runner is not None
+        lacks_files = self._runner.delivery.lacks_files
         for child in self._children:
-            if not child.is_started:
+            if not (child.is_started or lacks_files):
                 child.start()
                 self._rolling.started(child)
-        if not self._is_reloading:
+        if not self._is_reloading and (self._runner.is_ready or not lacks_files):
             self._daemon.systemd.ready()
 
     async def _work(self, settings: Settings) -> int:

@@ -86,6 +86,14 @@ class AtomicDirs:
         """Return the plan with the command of each ``atomic_dir``, by name."""
         return {name: _as_plan(own) for name, own in self._sets.items() if own.members}
 
+    @property
+    def lacks_directory(self) -> bool:
+        """Whether a directory has not been installed yet."""
+        return any(
+            own.members and not (own.was_due or os.path.exists(own.plan.path))
+            for own in self._sets.values()
+        )
+
     def accept(self, output: Output, now: float) -> bool:
         """Buffer a template's rendered files until its ``atomic_dir`` is next updated.
 

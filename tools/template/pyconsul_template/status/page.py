@@ -1,9 +1,9 @@
 """The status server's pages: ``/status``, ``/metrics``, ``/ready`` and ``/render``.
 
 ``/status`` returns JSON, which includes the names of keys and services but not their
-values. ``/ready`` returns 200 once every template has been rendered, and 503 before
-that. ``/render/<n>`` returns the output of template ``n``, if the configuration allows
-it. ``/health`` returns 503 whenever the ``status`` command fails.
+values. ``/ready`` returns 200 once every template has been rendered and has its file,
+and 503 before that. ``/render/<n>`` returns the output of template ``n``, if the
+configuration allows it. ``/health`` returns 503 whenever the ``status`` command fails.
 """
 
 from __future__ import annotations
