@@ -1,10 +1,11 @@
-"""A template whose file has become empty keeps its previous text."""
+"""A watched template whose file has become empty keeps its previous text."""
 
 import signal
 
 import pytest
 from template_process import write
 
+WATCH = "-watch-templates"
 WARNING = "is empty; keeping its previous text"
 
 
@@ -24,7 +25,7 @@ def test_the_text_stays_until_an_edit_or_a_reload(
     lookup = '{{ key "a" }}' if name.endswith("ctmpl") else '{{ key("a") }}'
     source.write_text(f"one {lookup}")
     agent.put("/v1/kv/a", b"1")
-    tool = start(write(tmp_path, {"source": name, "destination": "out"}, **more))
+    tool = start(write(tmp_path, {"source": name, "destination": "out"}, **more), WATCH)
     tool.wrote("out", "one 1")
     source.write_text(empty)
     tool.said(WARNING)
@@ -43,7 +44,7 @@ def test_an_included_file_can_change_and_become_empty(start, tmp_path):
     source, part = tmp_path / "in.j2", tmp_path / "part.j2"
     source.write_text('main {% include "part.j2" %}')
     part.write_text("part")
-    tool = start(write(tmp_path, {"source": "in.j2", "destination": "out"}))
+    tool = start(write(tmp_path, {"source": "in.j2", "destination": "out"}), WATCH)
     tool.wrote("out", "main part")
     source.write_text("")
     tool.said(WARNING)
@@ -53,7 +54,7 @@ def test_an_included_file_can_change_and_become_empty(start, tmp_path):
 
 def test_a_template_can_start_empty(start, tmp_path):
     (source := tmp_path / "in.j2").touch()
-    tool = start(write(tmp_path, {"source": "in.j2", "destination": "out"}))
+    tool = start(write(tmp_path, {"source": "in.j2", "destination": "out"}), WATCH)
     tool.wrote("out", "")
     source.write_text("text")
     tool.wrote("out", "text")

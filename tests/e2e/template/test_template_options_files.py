@@ -176,7 +176,7 @@ def test_a_folder_of_templates(
     (tmp_path / "in/README.md").write_text("{{ nothing }}")
     (tmp_path / "in/.hidden").write_text("{{ nothing }}")
     block = {"source": "in", "destination": "made", "exclude": ["*.md"]}
-    one = start(write(tmp_path, block))
+    one = start(write(tmp_path, block), "-watch-templates")
     one.wrote("made/a.conf", "j 1")
     one.wrote("made/sub/b", "g 1")
     assert names(tmp_path / "made") == ["a.conf", "sub"]
@@ -210,7 +210,7 @@ def test_more_folders_for_include(
     block = {"source": "own/t.j2", "destination": "out"}
     bare = {"contents": text, "destination": "two"}
     config = write(tmp_path, block, bare, template_path=["first", "second"])
-    one = start(config)
+    one = start(config, "-watch-templates")
     one.wrote("out", "first 1 other")
     one.wrote("two", "first 1 other")
     (tmp_path / "first/part").write_text("changed {{ key('a') }}")

@@ -168,6 +168,7 @@ def test_the_status_and_a_changed_template(
         f"""
         consul {{ address = "127.0.0.1:{agent.ports["http"]}" }}
         status_addr = "unix:{socket}"
+        watch_templates = true
         template {{
           source = "{source}"
           destination = "{out}"

@@ -117,6 +117,7 @@ class Service:
         self._runner: Runner | None = None
         self._is_reloading = False
         """Whether new settings are accepted, but ``_runner`` has the old ones."""
+        self._is_reload_rejected = False
         self._connection: Connection | None = None
         self._providers = Providers(settings, self)
         self._coordination: Coordination | None = None
@@ -209,6 +210,7 @@ class Service:
             self._watches(self._runner),
             self._providers,
             self._coordination and self._coordination.status(),
+            is_reload_rejected=self._is_reload_rejected,
             hides_private_values=self._runner.settings.render_visibility != ALL,
         )
 
@@ -463,7 +465,11 @@ class Service:
                     if self._settings.on_reload_error != "keep":
                         raise
                     log.error("%s; keeping the previous configuration", error)
+                    self._is_reload_rejected = True
+                    if isinstance(error, TemplateError) and self._runner:
+                        self._runner.report_edits()
                     continue
+                self._is_reload_rejected = False
                 self._is_reloading = True
                 self._daemon.delay_readiness(self._lacks_data, self._is_working)
             if self._runner is not None:
