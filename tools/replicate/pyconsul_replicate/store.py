@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+import re
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Iterable, Sequence
 from urllib.parse import quote
@@ -44,6 +45,10 @@ from .plan import Write
 
 _ENTRIES = msgspec.json.Decoder(list[Entry] | None)
 _NAMES = msgspec.json.Decoder(list[str] | None)
+_NOT_IN_URL = re.compile(r"//|(?:\A|/)\.(?:/|\Z)")
+"""An agent redirects such a path to another one."""
+_NOT_A_KEY = re.compile(r"\A[\s/]|\s\Z|(?:\A|/)\.\.(?:/|\Z)")
+"""Consul 2.1 was observed to reject such a name, even as the prefix of a read."""
 EARLY_S = 0.2
 WATCH_RATE = 1000.0
 """The maximum number of requests per second of one watch."""
@@ -197,6 +202,8 @@ class Store:
 
     async def hides_keys(self, prefix: str) -> bool:
         """Return whether ACLs hide a key with this prefix, or deny listing it."""
+        if _NOT_IN_URL.search(prefix) or _NOT_A_KEY.search(prefix):
+            return await self.hides_any([prefix])
         try:
             response = await self._read(prefix, ["keys", "separator=/"], False)
         except ApiError as error:
@@ -210,11 +217,14 @@ class Store:
 
         The response has the visible values, so the prefixes should have none.
         """
-        reads = [{"KV": {"Verb": "get-tree", "Key": prefix}} for prefix in prefixes]
+        valid = [prefix for prefix in prefixes if not _NOT_A_KEY.search(prefix)]
+        if not valid:
+            return False
+        reads = [{"KV": {"Verb": "get-tree", "Key": prefix}} for prefix in valid]
         target = "/v1/txn" + "?stale" * self.allows_stale
         response = await self.agent.request("PUT", target, msgspec.json.encode(reads))
         # A proxy or ``allow_write_http_from`` can reject every PUT to a source.
-        if response.status not in (200, 403, 404, 405):
+        if response.status == 429 or response.status >= 500:
             raise error_of(response)
         return _is_filtered(response)
 
