@@ -30,8 +30,8 @@ class Product(NamedTuple):
 CONSUL = Product("consul", "pyconsul", CONSUL_VERSION, "Consul")
 PRODUCTS = (
     CONSUL,
-    Product("consul-template", "pyconsul-template", "0.42.1", "consul-template"),
-    Product("envconsul", "envconsul", "0.13.4", "envconsul"),
+    Product("consul-template", "pyconsul-template", "0.43.1", "consul-template"),
+    Product("envconsul", "envconsul", "0.14.1", "envconsul"),
     Product("consul-replicate", "pyconsul-replicate", "0.4.0", "consul-replicate"),
 )
 

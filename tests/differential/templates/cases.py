@@ -234,8 +234,12 @@ def _working_call(name, rng):
     return next((c for c in calls if not _on_full_data(c, "{{$_ := §}}").error), None)
 
 
-def _consumer(rng):
+def _consumer(loops, value, rng):
     """Return an ordinary consumer, or a call that passes the value to any function."""
+    numbers = ours(_filled(_shape(loops, value, "{{§ | sprig_int}}"), "full")).output
+    if re.search(r"\d{5}", numbers or ""):
+        # consul-template has no limits, so a Unix time must not become a count.
+        return rng.choice([each for each in CONSUMERS if "range" not in each])
     if rng.random() < 0.8:
         return rng.choice(CONSUMERS)
     name = rng.choice(_HELPERS)
@@ -276,7 +280,7 @@ def generate(seed):
             inner += [((), call + method) for method in _METHODS.get(name, ())]
             values = [((), call)] * (3 if inner else 1)
             values += rng.sample(inner, min(len(inner), 20 if name in LOOKUPS else 3))
-            consumers = [(*value, _consumer(rng)) for value in values]
+            consumers = [(*value, _consumer(*value, rng)) for value in values]
             # This call can fail, so that the comparison finds what only we reject.
             consumers.append(((), _call(name, rng), "{{§}}"))
             chosen = [(*each, level) for each in consumers for level in LEVELS]

@@ -41,12 +41,9 @@ def differences(program, generated):
         for c in generated
         if not foreign.intersection(re.findall(r"[(|] ?(\w+)", c.text))
     ]
-    results = {case: ours(case.text) for case in compared}
-    # consul-template would iterate over a Unix time for minutes.
-    compared = [c for c in compared if "loop iterations" not in results[c].error]
     texts = [case.text for case in compared]
     for case, theirs in zip(compared, original(program, texts, lookups), strict=True):
-        own = results[case]
+        own = ours(case.text)
         is_varying = case.function in cases.VARYING
         both_succeed = None not in (own.output, theirs.output)
         if own.output != theirs.output and not (is_varying and both_succeed):

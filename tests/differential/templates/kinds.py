@@ -4,7 +4,11 @@ import re
 
 _NOMAD_ITEMS = "Nomad's items are strings"
 _NOMAD_LOCK = "a Nomad variable without items has metadata"
-_LOCK_METADATA = r'nomadVar "none"\)\.(Metadata|Parent)'
+_NO_SLICE = "sprig_slice of an empty list is an empty list"
+_NOTHING_TO_SORT = re.compile(
+    r'sprig_sortAlpha \(\(keyOrDefault "doc/(less|none)/json" ""\) \| parseJSON\)\.'
+)
+_LOCK_METADATA = r'nomadVar "none"\)\.(Metadata|Parent|ItemsMap)'
 
 # The patterns search the template, a newline and the original's output or error.
 _DIFFERENT_OUTPUT = {
@@ -20,9 +24,9 @@ _DIFFERENT_OUTPUT = {
         r"Definition(\.(Interval|Timeout|Deregister)"
         r"| \| (toJSON|toUnescaped|sprig_\w*Json))"
     ),
-    "a missing list is an empty list": (
-        r"sprig_(mustSlice|slice|sortAlpha).*\n.*(<no value>|<nil>)"
-        r"|sprig_(mustSlice|slice).*sprig_(s?quote|kindOf)|sortAlpha.*\n.*u003cnil"
+    _NO_SLICE: (
+        r"sprig_(mustSlice|slice) .*"
+        r"(sprig_(s?quote|kindOf)|\n.*(<no value>|<nil>|null))"
     ),
     "map keys are sorted": r"sprig_(keys|values)(?! \| sprig_sortAlpha)|spew_sdump",
     "contains finds records and the keys of maps": (
@@ -30,6 +34,7 @@ _DIFFERENT_OUTPUT = {
     ),
     "a type has another name or kind": (
         r"sprig_typeOf|\n.*(%![a-z]\(|\bptr\b|spew\.formatState)|printf.*StreamStatus"
+        r"|peerings.*printf|kindOf.*\nu?int64|\n.*%!\(EXTRA \[\]\*dependency"
     ),
     "times and numbers of any type are converted": (
         r"sprig_duration|Time \| sprig_(int|ceil|floor|float|add|sub|mul|div|max|min)"
@@ -40,6 +45,7 @@ _DIFFERENT_OUTPUT = {
 _ONLY_ORIGINAL_FAILS = {
     _NOMAD_ITEMS: r"\n.*dependency\.NomadVarItem\b",
     _NOMAD_LOCK: _LOCK_METADATA,
+    _NO_SLICE: r"sprig_(mustSlice|slice) .*\n.*(untyped nil|len of nil)",
     "a missing list or map is empty": (
         r"\n.*(nil pointer dereference|on zero Value|invalid value; expected"
         r"|nil pointer evaluating interface|using nil \*Time|unexpected end of JSON)"
@@ -62,6 +68,9 @@ _ONLY_ORIGINAL_FAILS = {
 
 def kind_of(case, own, theirs):
     """Return the name of an intended difference, or ``None``."""
+    if _NOTHING_TO_SORT.search(case.text):
+        # The original's list has the text "<nil>", so it even has a first item.
+        return "sprig_sortAlpha of a missing value is an empty list"
     if own.output is None:
         return None
     rules = _ONLY_ORIGINAL_FAILS if theirs.error else _DIFFERENT_OUTPUT
