@@ -34,7 +34,8 @@ _DIFFERENT_OUTPUT = {
     ),
     "a type has another name or kind": (
         r"sprig_typeOf|\n.*(%![a-z]\(|\bptr\b|spew\.formatState)|printf.*StreamStatus"
-        r"|peerings.*printf|kindOf.*\nu?int64|\n.*%!\(EXTRA \[\]\*dependency"
+        r"|peerings.*printf .%[sqd]. \$e}}|kindOf.*\nu?int64"
+        r"|\n.*%!\(EXTRA \[\]\*dependency"
     ),
     "times and numbers of any type are converted": (
         r"sprig_duration|Time \| sprig_(int|ceil|floor|float|add|sub|mul|div|max|min)"
