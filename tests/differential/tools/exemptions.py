@@ -402,16 +402,6 @@ def holder_forwards_an_interrupt(history):
     return is_interrupted and history.setup["script"] == "forwarding"
 
 
-def has_status_2(history, seen):
-    return seen["status"] == "exit 2"
-
-
-@exempt("exec", "0.3 0.4 0.5 0.13 original", "status", requires=has_status_2)
-def no_node_matches(history):
-    """The run exits with status 0, although no node has run the command."""
-    return history.setup["selection"] == "other-tag" and history.last == "execute"
-
-
 @exempt("exec", "0.3 0.4", "job")
 def agent_stops_during_a_job(history):
     """The agent kills the command."""
