@@ -166,9 +166,11 @@ def quote(word: str) -> str:
     if sys.platform == "win32":
         from subprocess import list2cmdline
 
+        text = list2cmdline([word])
+        if text.startswith('"') and not {'"', "%"}.intersection(word):
+            return text
         # cmd removes each caret, and the program then parses the quotes.
-        special = _SYNTAX | {'"'}
-        return "".join(f"^{c}" if c in special else c for c in list2cmdline([word]))
+        return "".join(f"^{c}" if c in _SYNTAX or c == '"' else c for c in text)
     else:
         import shlex
 
