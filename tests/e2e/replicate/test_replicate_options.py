@@ -117,10 +117,11 @@ def test_agents_by_environment_file_and_flag(world: World, tmp_path: Path) -> No
     )
     good(file(tmp_path, text))
     assert world.two.pairs("where-file/") == {"a": "1"}
-    # The environment beats the file, a flag both.
+    # A file overrides the environment, and a flag overrides both.
+    right = file(tmp_path, f'consul {{ address = "{world.into.address}" }}')
+    good("-once", right, "-prefix=where/@dc1:w1/", CONSUL_HTTP_ADDR="127.0.0.1:1")
     wrong = file(tmp_path, 'consul { address = "127.0.0.1:1" }')
     once = ("-once", wrong, "-consul-retry=false")
-    good(*once, "-prefix=where/@dc1:w1/", CONSUL_HTTP_ADDR=world.into.address)
     flag = f"-consul-addr={world.into.address}"
     good(*once, "-prefix=where/@dc1:w2/", flag, CONSUL_HTTP_ADDR="127.0.0.1:1")
     assert world.two.pairs("w1/") == world.two.pairs("w2/") == {"a": "1"}

@@ -103,6 +103,18 @@ def test_an_unhealthy_child_is_rolled_back_and_deleting_the_key_ends_the_halt(
     assert modes(tool).count("one") == 2
 
 
+def test_an_oversized_variable_fails_the_rollout_without_a_restart(agent, start):
+    tool = start("a", keys={"status_addr": "unix:s.sock"})
+    until_statuses(agent, "current")
+    put(agent, app__BIG="x" * 140_000)
+    state, _ = until_statuses(agent, "failed")
+    assert "'BIG' is over" in state["Reason"]
+    assert (tool.ask("/health")[0], modes(tool)) == (503, ["one"])
+    agent.request("DELETE", "/v1/kv/app/BIG")
+    until_statuses(agent, "current")
+    assert (tool.ask("/health")[0], modes(tool)) == (200, ["one"])
+
+
 def test_pause_resume_and_abort(agent, start):
     tools = [start(name, canary="1h", limit="100%") for name in "ab"]
     until_statuses(agent, "current", "current")

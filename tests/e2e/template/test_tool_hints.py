@@ -54,7 +54,7 @@ def test_a_refused_connection_names_the_address(start, tmp_path):
 @pytest.mark.parametrize(
     ("flags", "hint"),
     [
-        (["-prefix=ap"], "no data at /v1/kv/ap/"),
+        (["-prefix=apq"], "no data at /v1/kv/apq/"),
         (["-prefix=app"], "named 'db/host'; -sanitize"),
         (["-prefix=app", "-prefix=overrides", "-sanitize"], ""),
     ],

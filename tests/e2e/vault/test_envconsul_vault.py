@@ -94,8 +94,10 @@ def test_a_change_restarts_the_child_and_a_reload_keeps_the_lease(
     assert address == vault.url
     vault.ask("PUT", "kv1/live", v="2")
     tool.until(f"2 {token}")
+    assert tool.ask("/health")[0] == 200
     vault.ask("DELETE", "kv1/live")
     tool.said("no secret exists at kv1/live")
+    assert tool.ask("/health")[0] == 503
     tool.process.send_signal(signal.SIGHUP)
     tool.until(f"2 {token}", 2)
     status = tool.ask("/status")[1]

@@ -35,6 +35,7 @@ async def partial_prefix_error(sources: Iterable[Source], io: Blocking) -> str:
         if f"{path}/" not in keys and keys - {path}:
             return (
                 f"prefix {path} has no keys, but other keys begin with that string; "
-                f"set -raw-prefix or raw = true to read them, or write {path}/"
+                "check the spelling, set -raw-prefix or raw = true to read them, or "
+                f"write {path}/"
             )
     return ""
