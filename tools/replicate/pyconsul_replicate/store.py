@@ -226,7 +226,10 @@ class Store:
         # A proxy or ``allow_write_http_from`` can reject every PUT to a source.
         if response.status == 429 or response.status >= 500:
             raise error_of(response)
-        return _is_filtered(response)
+        if response.status != 200:
+            return False
+        # Consul reports this only in the body of a transaction, not in a header.
+        return decode_reply(_READS, response.body, "/v1/txn").is_filtered
 
     async def watch(
         self,
@@ -471,6 +474,11 @@ class _Roots(msgspec.Struct, rename="pascal"):
     trust_domain: str = ""
 
 
+class _Reads(msgspec.Struct):
+    is_filtered: bool = msgspec.field(default=False, name="ResultsFilteredByACLs")
+
+
 _IDENTITY = msgspec.json.Decoder(Identity)
+_READS = msgspec.json.Decoder(_Reads)
 _ROOTS = msgspec.json.Decoder(_Roots)
 _SELF = msgspec.json.Decoder(_Self)
