@@ -5,9 +5,11 @@ import re
 _NOMAD_ITEMS = "Nomad's items are strings"
 _NOMAD_LOCK = "a Nomad variable without items has metadata"
 _NO_SLICE = "sprig_slice of an empty list is an empty list"
+_NO_SORT = "sprig_sortAlpha of a missing value is an empty list"
 _NOTHING_TO_SORT = re.compile(
     r'sprig_sortAlpha \(\(keyOrDefault "doc/(less|none)/json" ""\) \| parseJSON\)\.'
 )
+_NIL = re.compile("<no value>|<nil>")
 _LOCK_METADATA = r'nomadVar "none"\)\.(Metadata|Parent|ItemsMap)'
 
 # The patterns search the template, a newline and the original's output or error.
@@ -24,13 +26,15 @@ _DIFFERENT_OUTPUT = {
         r"Definition(\.(Interval|Timeout|Deregister)"
         r"| \| (toJSON|toUnescaped|sprig_\w*Json))"
     ),
+    _NO_SORT: r"sprig_sortAlpha.*\n.*<nil>",
     _NO_SLICE: (
-        r"sprig_(mustSlice|slice) .*"
+        r"sprig_(mustSlice|slice)\b.*"
         r"(sprig_(s?quote|kindOf)|\n.*(<no value>|<nil>|null))"
     ),
-    "map keys are sorted": r"sprig_(keys|values)(?! \| sprig_sortAlpha)|spew_sdump",
+    "map keys are sorted": r"sprig_(keys|values)(?! \| sprig_sortAlpha)|spew_s",
     "contains finds records and the keys of maps": (
         r"(contains\w*|\bin) .*byTag|by(Tag|Meta|Key).* \| contains"
+        r'|(contains|\(in)\b.*("zone".*(explode|JSON)|(explode|JSON).*"zone").*\nfalse'
     ),
     "a type has another name or kind": (
         r"sprig_typeOf|\n.*(%![a-z]\(|\bptr\b|spew\.formatState)|printf.*StreamStatus"
@@ -69,9 +73,11 @@ _ONLY_ORIGINAL_FAILS = {
 
 def kind_of(case, own, theirs):
     """Return the name of an intended difference, or ``None``."""
+    if "and the template reads a secret" in own.error and _NIL.search(theirs.output):
+        return "a missing value in a file with secrets is an error"
     if _NOTHING_TO_SORT.search(case.text):
         # The original's list has the text "<nil>", so it even has a first item.
-        return "sprig_sortAlpha of a missing value is an empty list"
+        return _NO_SORT
     if own.output is None:
         return None
     rules = _ONLY_ORIGINAL_FAILS if theirs.error else _DIFFERENT_OUTPUT

@@ -22,6 +22,12 @@ class NullMap(dict[str, Any]):
     __slots__ = ()
 
 
+class Fields(dict[str, Any]):
+    """A struct that Jinja2 also gets, as a map. A missing field is an error in Go."""
+
+    __slots__ = ()
+
+
 class Row(tuple[Any, ...]):
     """A tuple, such as an instance's tags, that prints and compares as a list.
 

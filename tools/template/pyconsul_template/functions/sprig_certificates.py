@@ -14,7 +14,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from pyconsul_support.formats.gobase64 import decode_leniently
 from pyconsul_support.system.x509_signing import sign
-from pyconsul_template.ctmpl.gotypes.core import Fields
+from pyconsul_template.data.records import Fields
 
 Names = Sequence[str] | None
 _GENERATORS: dict[str, Callable[[], Any]] = {

@@ -17,7 +17,6 @@ import msgspec
 from pyconsul_client.records import HealthCheck
 from pyconsul_template.ctmpl.gotypes.core import (
     Duration,
-    Fields,
     GoStruct,
     Long,
     Named,
@@ -31,7 +30,13 @@ from pyconsul_template.ctmpl.gotypes.core import (
     struct_type,
 )
 from pyconsul_template.data.nomad_records import Variable, VariableMetadata, time_text
-from pyconsul_template.data.records import Instance, NodeRecord, NodeService, Pair
+from pyconsul_template.data.records import (
+    Fields,
+    Instance,
+    NodeRecord,
+    NodeService,
+    Pair,
+)
 from pyconsul_template.data.vault_records import SecretAuth, SecretRecord
 
 Getter = Callable[[Any], Any]
