@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from pyconsul_envconsul.status import fetch
-from pyconsul_replicate.status import fetch as fetch_replicate
+from pyconsul_replicate.status.command import show as show_replicate
 from pyconsul_support.runtime.exits import FAILED, ToolError
 from pyconsul_support.runtime.status import StatusPage
 from pyconsul_support.runtime.status_http import StatusServer
@@ -53,7 +53,7 @@ def test_somebody_else_answers(tmp_path: Path, odd: dict[str, Any]) -> None:
             fetch(address)
         assert caught.value.status == FAILED
         with pytest.raises(ToolError, match="not a pyconsul-replicate"):
-            fetch_replicate(address)
+            show_replicate(address)
 
 
 @pytest.mark.parametrize("address", ["", "nowhere", "127.0.0.1:x", "127.0.0.1:70000"])

@@ -11,7 +11,7 @@ from pyconsul_client.errors import FlagError, SettingsError
 from pyconsul_replicate.cli import REPLICATE
 from pyconsul_replicate.config import Config, load
 from pyconsul_replicate.runner import Runner
-from pyconsul_replicate.status_page import JobsPage
+from pyconsul_replicate.status.page import JobsPage
 from pyconsul_support.runtime.logger import ToolLogger
 
 

@@ -8,7 +8,8 @@ import jumping_time
 import pytest
 from replicate_fakes import FakeAgent, make_job
 
-from pyconsul_replicate import status_page, watch
+from pyconsul_replicate import watch
+from pyconsul_replicate.status import page as status_page
 from pyconsul_support.runtime.daemon import background
 
 

@@ -38,7 +38,6 @@ Usage: pyconsul-replicate [options]
   Replicates KV trees from one datacenter or cluster to others, and keeps them
   in sync. Keys outside the trees are never touched. The status subcommand
   shows the state of a running replicator, which it contacts at -status-addr.
-  It exits with status 14 while a fault holds back changes.
   accept-deletes lists the blocked deletes and asks before it applies them.
 
       $ pyconsul-replicate -prefix=app@dc1
@@ -102,7 +101,7 @@ async def _accept(config: Config, call: ToolArguments) -> int:
 def _show_status(address: str, form: str) -> int:
     if not address:
         raise ToolError(exits.BAD_CONFIG, "status: -status-addr is required")
-    from .status import show
+    from .status.command import show
 
     return show(address, as_json=form == "json")
 

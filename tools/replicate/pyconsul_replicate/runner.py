@@ -25,7 +25,7 @@ from .election import lead, stand_down
 from .errors import IncompletePassError, SetupError
 from .job import MAX_PASSES, Job
 from .partition import MAX_PIECES
-from .status_page import JobsPage
+from .status.page import JobsPage
 from .store import Store
 from .watch import Follower
 

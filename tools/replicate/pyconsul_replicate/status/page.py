@@ -10,8 +10,8 @@ import msgspec
 from pyconsul_support.runtime.prometheus import attribute_metrics
 from pyconsul_support.runtime.status import StatusPage
 
-from .base_job import BaseJob
-from .report import OUTAGE_S
+from ..base_job import BaseJob
+from ..report import OUTAGE_S
 
 PREFIX = "pyconsul_replicate_"
 """The prefix of Prometheus metric names."""

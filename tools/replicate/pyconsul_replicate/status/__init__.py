@@ -1,0 +1,1 @@
+"""The status server of a replicator, and the command that reads it."""
