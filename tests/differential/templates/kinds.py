@@ -31,7 +31,9 @@ _DIFFERENT_OUTPUT = {
         r"sprig_(mustSlice|slice)\b.*"
         r"(sprig_(s?quote|kindOf)|\n.*(<no value>|<nil>|null))"
     ),
-    "map keys are sorted, and spew omits its internals": r"sprig_(keys|values)(?! \| sprig_sortAlpha)|spew_s",
+    "map keys are sorted, and spew omits its internals": (
+        r"sprig_(keys|values)(?! \| sprig_sortAlpha)|spew_s"
+    ),
     "contains finds records and the keys of maps": (
         r"(contains\w*|\bin) .*byTag|by(Tag|Meta|Key).* \| contains"
         r'|(contains|\(in)\b.*("zone".*(explode|JSON)|(explode|JSON).*"zone").*\nfalse'

@@ -79,15 +79,17 @@ def test_metadata_tags_and_ports(tmp_path: Path, agent: RunningAgent) -> None:
         + loop("services() | byTag")
     )
     expected = [
-        "eu_west_1_00001 us_east_1_00002",
         "eu.west-1=1 us.east-1=1",
         "t=2 t1=1 t2=1",
         "81 82",
         "t t1 t2",
     ]
-    for name, text in (("t.ctmpl", go), ("t.j2", jinja)):
+    for name, text, groups in (
+        ("t.ctmpl", go, "eu_west-1_00001 us_east-1_00002"),
+        ("t.j2", jinja, "eu_west_1_00001 us_east_1_00002"),
+    ):
         found = rendered(tmp_path, agent, name, text).splitlines()
-        assert [part.strip() for part in found if part.strip()] == expected, name
+        assert [part.strip() for part in found if part.strip()] == [groups, *expected]
 
 
 def test_texts_of_other_formats(tmp_path: Path, agent: RunningAgent) -> None:
