@@ -15,23 +15,6 @@ _EMPTY_SEGMENTS = re.compile(r"/(?:\.?/)+").sub
 _DOT_SEGMENTS = re.compile(r"/(?:\./)+(?=.)").sub
 
 
-class _Omitted(int):
-    """The default of a number for which no value can mean that it is absent."""
-
-
-NO_CAS: int = _Omitted(-1)
-
-
-def cas_params(cas: int | None) -> list[tuple[str, str]]:
-    """Return the query parameter of a check-and-set, which ``None`` must not remove."""
-    if cas is None:
-        raise TypeError(
-            "cas must be an int, not None; omit it if you need no check-and-set, or "
-            "pass 0 if the entry must not exist"
-        )
-    return [] if cas is NO_CAS else [("cas", str(cas))]
-
-
 def checked_path(path: str) -> str:
     """Return an API path; raise ArgumentError if the agent would read another one."""
     if _CLEANED(path):

@@ -36,7 +36,6 @@ from typing import Any, TypeVar
 
 {imports}
 from ..api.kv_history import Point
-from ..arguments import NO_CAS
 from ..caller import CLIENT_TIMEOUT, PLAIN
 from ..transport import REQUEST_TIMEOUT
 from .handles import SyncLock, SyncRegistration

@@ -8,8 +8,8 @@ from typing import Any
 
 from msgspec.json import Decoder
 
-from ..arguments import NO_CAS, cas_params, name_in
-from ..caller import PLAIN, Caller, Found, Read, encode
+from ..arguments import name_in
+from ..caller import PLAIN, Caller, Found, Read, encode, given
 from ..errors import ProtocolError
 
 _ENTRY = Decoder(dict[str, Any])
@@ -37,24 +37,24 @@ class ConfigApi:
         return found.with_value(found.value or [])
 
     async def put(
-        self, entry: Mapping[str, Any], *, cas: int = NO_CAS, dc: str = ""
+        self, entry: Mapping[str, Any], *, cas: int | None = None, dc: str = ""
     ) -> bool:
         """Create or replace an entry, which has a ``Kind`` and a ``Name``.
 
         Returns ``False`` if ``cas`` is given and does not match its ModifyIndex.
         """
         result = await self._caller.write(
-            "PUT", "/v1/config", _ANY, cas_params(cas), body=encode(entry), dc=dc
+            "PUT", "/v1/config", _ANY, given(cas=cas), body=encode(entry), dc=dc
         )
         return result is not False
 
     async def delete(
-        self, kind: str, name: str, *, cas: int = NO_CAS, dc: str = ""
+        self, kind: str, name: str, *, cas: int | None = None, dc: str = ""
     ) -> bool:
         """Delete an entry; return ``False`` if ``cas`` is not its ModifyIndex."""
         path = _path(kind, name)
-        result = await self._caller.write("DELETE", path, _ANY, cas_params(cas), dc=dc)
-        if cas is not NO_CAS and not isinstance(result, bool):
+        result = await self._caller.write("DELETE", path, _ANY, given(cas=cas), dc=dc)
+        if cas is not None and not isinstance(result, bool):
             raise ProtocolError(f"the agent ignored cas, and deleted {kind}/{name}")
         return result is not False
 

@@ -8,16 +8,7 @@ from typing import TypeVar
 
 import msgspec
 
-from ..arguments import (
-    NO_CAS,
-    cas_params,
-    given_text,
-    key_to_read,
-    key_to_write,
-    payload,
-    switch,
-    text,
-)
+from ..arguments import given_text, key_to_read, key_to_write, payload, switch, text
 from ..caller import PLAIN, Caller, Found, Page, Read, decode
 from ..errors import ProtocolError
 from ..records import KVPair
@@ -119,7 +110,7 @@ class KVApi:
         value: bytes | str,
         *,
         flags: int = 0,
-        cas: int = NO_CAS,
+        cas: int | None = None,
         acquire: str = "",
         release: str = "",
         ttl: float | None = None,
@@ -135,7 +126,8 @@ class KVApi:
         params: builtins.list[tuple[str, str]] = []
         if flags:
             params.append(("flags", str(flags)))
-        params += cas_params(cas)
+        if cas is not None:
+            params.append(("cas", str(cas)))
         params += given_text(acquire=acquire, release=release)
         if ttl is not None:
             params.append(("ttl", f"{ttl:f}s"))
@@ -153,7 +145,7 @@ class KVApi:
         return is_written
 
     async def delete(
-        self, key: str, *, recurse: bool = False, cas: int = NO_CAS, dc: str = ""
+        self, key: str, *, recurse: bool = False, cas: int | None = None, dc: str = ""
     ) -> bool:
         """Delete a key, or all keys with the prefix ``key`` if ``recurse`` is true.
 
@@ -162,7 +154,8 @@ class KVApi:
         params: builtins.list[tuple[str, str]] = []
         if switch("recurse", recurse):
             params.append(("recurse", ""))
-        params += cas_params(cas)
+        if cas is not None:
+            params.append(("cas", str(cas)))
         # The prefix "tenants/./" must not delete every tenant.
         path = "/v1/kv/" + text("key", key) if recurse else key_to_write(key)
         return await self._caller.write("DELETE", path, _BOOL, params, dc=dc)

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 
 import msgspec
 
-from ..arguments import NO_CAS, cas_params, given_text, name_in, optional_text, strings
-from ..caller import PLAIN, Caller, Found, Read, encode
+from ..arguments import given_text, name_in, optional_text, strings
+from ..caller import PLAIN, Caller, Found, Read, encode, given
 from ..records import Override, OverrideResult
 
 _RULE = msgspec.json.Decoder(Override)
@@ -35,7 +35,7 @@ class OverrideApi:
         remove_tags: Sequence[str] = (),
         weight: int = 0,
         reason: str = "",
-        cas: int = NO_CAS,
+        cas: int | None = None,
         dry_run: bool = False,
         dc: str = "",
     ) -> OverrideResult:
@@ -57,7 +57,7 @@ class OverrideApi:
         )
 
     async def delete(
-        self, name: str, *, cas: int = NO_CAS, dry_run: bool = False, dc: str = ""
+        self, name: str, *, cas: int | None = None, dry_run: bool = False, dc: str = ""
     ) -> OverrideResult:
         """Delete a rule, if it exists."""
         path, params = name_in(_PATH, name), _params(cas, dry_run)
@@ -75,5 +75,5 @@ class OverrideApi:
         return await self._caller.read("/v1/overrides", _RULES, params, how)
 
 
-def _params(cas: int, dry_run: bool) -> list[tuple[str, str]]:
-    return cas_params(cas) + ([("dry-run", "")] if dry_run else [])
+def _params(cas: int | None, dry_run: bool) -> list[tuple[str, str]]:
+    return given(cas=cas) + ([("dry-run", "")] if dry_run else [])

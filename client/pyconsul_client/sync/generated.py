@@ -22,7 +22,6 @@ from ..api.kv_history import (
     Point,
 )
 from ..api.query import PreparedQuery, PreparedQueryResult
-from ..arguments import NO_CAS
 from ..caller import CLIENT_TIMEOUT, PLAIN, Found, Page, Read
 from ..client import Client
 from ..locks import LockRules
@@ -356,7 +355,7 @@ class SyncConfigApi(Group):
         self,
         entry: Mapping[str, Any],
         *,
-        cas: int = NO_CAS,
+        cas: int | None = None,
         dc: str = "",
         timeout: float | None = None,
     ) -> bool:
@@ -371,7 +370,7 @@ class SyncConfigApi(Group):
         kind: str,
         name: str,
         *,
-        cas: int = NO_CAS,
+        cas: int | None = None,
         dc: str = "",
         timeout: float | None = None,
     ) -> bool:
@@ -638,7 +637,7 @@ class SyncKVApi(Group):
         value: bytes | str,
         *,
         flags: int = 0,
-        cas: int = NO_CAS,
+        cas: int | None = None,
         acquire: str = "",
         release: str = "",
         ttl: float | None = None,
@@ -670,7 +669,7 @@ class SyncKVApi(Group):
         key: str,
         *,
         recurse: bool = False,
-        cas: int = NO_CAS,
+        cas: int | None = None,
         dc: str = "",
         timeout: float | None = None,
     ) -> bool:
@@ -697,7 +696,7 @@ class SyncOverrideApi(Group):
         remove_tags: Sequence[str] = (),
         weight: int = 0,
         reason: str = "",
-        cas: int = NO_CAS,
+        cas: int | None = None,
         dry_run: bool = False,
         dc: str = "",
         timeout: float | None = None,
@@ -725,7 +724,7 @@ class SyncOverrideApi(Group):
         self,
         name: str,
         *,
-        cas: int = NO_CAS,
+        cas: int | None = None,
         dry_run: bool = False,
         dc: str = "",
         timeout: float | None = None,

@@ -104,13 +104,11 @@ def test_the_arguments_of_version_0_3_still_work(consul, caplog):
 def test_none_does_not_widen_a_call(consul):
     consul.catalog.register({"Node": "kept", "Address": "127.0.0.2"})
     for call, first, names in [
-        (consul.kv.put, ("kept", "1"), "acquire release cas"),
-        (consul.kv.delete, ("kept",), "cas"),
-        (consul.config.delete, ("service-defaults", "kept"), "cas"),
+        (consul.kv.put, ("kept", "1"), "acquire release"),
         (consul.catalog.deregister, ("kept",), "service_id check_id"),
         (consul.agent.maintenance, (True,), "service_id"),
         (consul.event.fire, ("deploy",), "node service tag"),
-        (consul.override.set, ("out",), "service node service_id tag cas"),
+        (consul.override.set, ("out",), "service node service_id tag"),
         (consul.override.list, (), "service node"),
         (consul.event.list, (), "name"),
         (consul.agent.services, (), "filter"),
