@@ -97,6 +97,15 @@ def test_a_file_overrides_a_variable_and_the_log_names_both(tool):
             assert "secret" not in warning
 
 
+@pytest.mark.parametrize("tool", [template_tool, envconsul, replicator])
+def test_a_file_does_not_turn_off_the_tls_of_a_variable(tool):
+    text, environ = "consul { ssl { enabled = false } }", {"CONSUL_HTTP_SSL": "true"}
+    options, warnings = tool(text, environ)
+    assert options.tls
+    assert not warnings
+    assert not tool(text, environ, "-consul-ssl=false")[0].tls
+
+
 @EVERY_TOOL
 def test_a_variable_supplies_what_a_file_omits_leaves_empty_or_repeats(tool):
     environ = variables(
@@ -171,10 +180,10 @@ def test_a_command_gets_the_path_of_a_token_file_and_no_other_token(inherit):
 def test_a_command_inherits_no_variable_that_the_settings_override(inherit):
     environ = inherit(
         "CONSUL_HTTP_TOKEN_FILE=shell CONSUL_TOKEN=shell CONSUL_HTTP_ADDR=shell:2 "
-        "CONSUL_HTTP_SSL=true CONSUL_NAMESPACE=shell CONSUL_OTHER=kept"
+        "CONSUL_NAMESPACE=shell CONSUL_OTHER=kept"
     )
     text = 'address = "file:1" token = "own" namespace = "default"'
-    settings = template(f"consul {{ {text} ssl {{ enabled = false }} }}", environ)
+    settings = template(f"consul {{ {text} }}", environ)
     found = server_environment(settings).items()
     assert {name: value for name, value in found if name.startswith("CONSUL_")} == {
         "CONSUL_HTTP_ADDR": "file:1",

@@ -450,6 +450,9 @@ def layered(
         variables = environment_values(environ)
     except ValueError as error:
         raise SettingsError(str(error)) from error
+    if schema.get(variables, "consul.ssl.enabled"):
+        # As in the originals, a file cannot make the tool send its token in plain text.
+        schema.get(file, "consul.ssl", {}).pop("enabled", None)
     given = _configured(file, flags, keys)
     kept = precedence.without_overridden(variables, given)
     values = LoadedValues(schema.merge(kept, given, keys))
