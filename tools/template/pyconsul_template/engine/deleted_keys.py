@@ -2,6 +2,8 @@
 
 All deleted keys of the template then keep their values, not only the required one.
 Otherwise, deleting a prefix before an import would publish a file without its lists.
+A Vault secret and a Nomad variable count as a key.
+
 The values are only in memory, so the template waits for the key after a restart.
 """
 
@@ -16,14 +18,14 @@ from msgspec.structs import replace
 from pyconsul_client.queries import Kind, Query
 from pyconsul_client.records import KVPair
 from pyconsul_template.data.result import Render, Rendered, RenderedFiles
-from pyconsul_template.data.source import Source, describe
+from pyconsul_template.data.source import Source, describe, is_consul
 from pyconsul_template.output.state import TemplateState
 
 log = logging.getLogger("pyconsul_template")
 
 Keys = dict[Query, Any]
-"""The results of a render's key and prefix lookups."""
-_KINDS = frozenset((Kind.KV_PAIR, Kind.KV_PAIRS))
+"""The results of a render's lookups of keys, prefixes and secrets."""
+_KINDS = frozenset((Kind.KV_PAIR, Kind.KV_PAIRS, Kind.JSON))
 
 
 class DeletedKeys:
@@ -48,7 +50,7 @@ class DeletedKeys:
         required = [
             entry.query
             for entry in outcome.missing
-            if entry.query.kind is Kind.KV_PAIR and self._accepted.get(entry.query)
+            if entry.query.kind is not Kind.KV_PAIRS and self._accepted.get(entry.query)
         ]
         shown = self._restored(source) if required else {}
         if shown:
@@ -66,7 +68,11 @@ class DeletedKeys:
         self._rendered = None
         if _has_output(made):
             entries = (entry for entry in outcome.used if entry.query.kind in _KINDS)
-            self._rendered = {e.query: shown.get(e.query, e.view.data) for e in entries}
+            self._rendered = {
+                entry.query: shown.get(entry.query, entry.view.data)
+                for entry in entries
+                if entry.query.kind is not Kind.JSON or not is_consul(entry.query)
+            }
             _report(state, sorted(map(describe, required)))
         return made, outcome
 
