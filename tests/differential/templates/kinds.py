@@ -77,6 +77,8 @@ def kind_of(case, own, theirs):
     """Return the name of an intended difference, or ``None``."""
     if "and the template reads a secret" in own.error and _NIL.search(theirs.output):
         return "a missing value in a file with secrets is an error"
+    if "a secret lacks a field that the template reads" in own.error:
+        return "a secret's missing field is not converted to text"
     if _NOTHING_TO_SORT.search(case.text):
         # The original's list has the text "<nil>", so it even has a first item.
         return _NO_SORT

@@ -81,12 +81,13 @@ def test_kv_secrets_in_both_languages(tmp_path, vault, configure):
     vault.ask("DELETE", "kv2/data/old/deleted")
     vault.ask("PUT", "kv2/destroy/old/destroyed", versions=[1])
     go = """{{ with secret " /kv1/shop/ " }}{{ .Data.limit }} {{ .Data | toJSON }}
-{{ eq .Data.limit "12345678" }} {{ .Data.nope }} {{ .Auth }}{{ end }}
-{{ (secret "kv2/app/db?version=1").Data.password }}
+{{ eq .Data.limit "12345678" }} {{ not .Data.nope }} {{ .Auth }}{{ end }}
+{{ not (secret "kv2/app/db?version=1").Data.password }}
 {{ secrets "kv2/old" }} {{ secrets "kv2/nothing" }}
 {{ secretExists "kv2/old/deleted" }} {{ secretExists "kv2/old/destroyed" }}
 {{ secretOrDefault "kv2/app/db" "password" "x" }} {{ secretOrDefault "kv1/no" "y" }}
-{{ (secret "kv2/written" "a = b=c").Data.version }} {{ secret "kv1/written" "a=1" }}"""
+{{ (secret "kv2/written" "a = b=c").Data.version }}
+{{ not (secret "kv1/written" "a=1") }}"""
     (tmp_path / "t.j2").write_text(
         "{{ secret('kv1/shop').data.limit + 1 }} "
         "{{ secret('kv2/app/db').Data.data.password }} "
@@ -96,12 +97,13 @@ def test_kv_secrets_in_both_languages(tmp_path, vault, configure):
     done = once(tmp_path, configure(go=go), "-template=t.j2:jinja")
     assert (tmp_path / "go").read_text().splitlines() == [
         '12345678 {"limit":12345678,"user":"ann"}',
-        "true <no value> <nil>",
-        "<no value>",
+        "true true <nil>",
+        "true",
         "[deleted destroyed] []",
         "false false",
         "hunter2 y",
-        "1 <no value>",
+        "1",
+        "true",
     ]
     assert "use .Data.data.password" in done.stderr
     assert (tmp_path / "jinja").read_text() == "12345679 hunter2 True ['db'] -----BEGIN"
@@ -129,6 +131,27 @@ def test_reads_are_refreshed_but_writes_are_not_repeated(
     tool.send(signal.SIGHUP)
     tool.wrote("slow", "2")
     assert (tmp_path / "cipher").read_text() == cipher
+
+
+def test_a_deleted_secret_or_field_keeps_its_value(tmp_path, vault, configure, start):
+    def put(name, **fields):
+        vault.ask("PUT", f"kv1/{name}", **fields)
+
+    put("lost", v="a b")
+    put("other", v="1")
+    text = '{{ (secret "kv1/%s?refresh=1s").Data.v | urlquery }}'
+    tool = start(configure(out=text % "lost" + text % "other"), STATUS)
+    tool.wrote("out", "a+b1")
+    vault.ask("DELETE", "kv1/lost")
+    tool.said("it was deleted")
+    put("other", v="2")
+    tool.wrote("out", "a+b2")
+    assert "kv1/lost" in page(tmp_path, "/health")
+    put("lost", w="c")
+    tool.said("urlquery got a missing value")
+    assert (tmp_path / "out").read_text() == "a+b2"
+    put("lost", v="d")
+    tool.wrote("out", "d2")
 
 
 def test_a_lease_is_renewed_and_replaced_before_its_maximum_ttl(

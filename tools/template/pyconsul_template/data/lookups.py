@@ -13,7 +13,7 @@ import os
 import re
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -42,6 +42,9 @@ from pyconsul_template.data.source import (
     whole_pair,
 )
 from pyconsul_template.errors import CallError, TemplateError
+
+if TYPE_CHECKING:
+    from pyconsul_template.data.vault_records import SecretFields
 
 USES_MAX = 16_384
 """Maximum number of cached ``service`` argument combinations; a full cache is
@@ -125,12 +128,17 @@ class QueryTracker:
         self._shortfalls: dict[Entry, str] = {}
         self.files: frozenset[Path] = frozenset()
         """The files that the render read."""
+        self._secret_maps: dict[int, SecretFields] = {}
         self.key_timeouts: dict[Entry, float] = {}
         """Seconds for which each key with a ``timeout`` can be missing."""
 
     def is_incomplete(self) -> bool:
         """Return whether the render needs data that is pending or missing."""
         return bool(self._waiting or self._missing)
+
+    def lacks_secret_field(self) -> bool:
+        """Return whether the render has read a field that a Vault secret lacks."""
+        return any(fields.was_missed for fields in self._secret_maps.values())
 
     def outcome(self, *, failed: bool = False) -> Outcome[Entry]:
         """Return the queries that the render has used so far.

@@ -15,6 +15,7 @@ from pyconsul_template.data.source import Entry
 from pyconsul_template.data.vault_records import (
     VersionedData,
     certificate,
+    maps_in,
     python_secret,
     secret_names,
 )
@@ -77,7 +78,13 @@ class VaultLookups(Lookups):
             return PENDING
         if entry.view.data is None or entry.view.data is NO_CONTENT:
             return None
-        return entry.converted(self._convert_secret)
+        record = entry.converted(self._convert_secret)
+        if id(record.data) not in self._secret_maps:
+            # Other templates and earlier renders share the record.
+            for fields in maps_in(record.data):
+                fields.was_missed = False
+                self._secret_maps[id(fields)] = fields
+        return record
 
     def secret_exists(self, path: str) -> Any:
         """Return whether a secret exists; only status 404 counts as missing."""

@@ -6,7 +6,7 @@ Their fields have the same names as in consul-template.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import msgspec
@@ -27,10 +27,14 @@ class Number(str):
 
 
 class SecretFields(dict[str, Any]):
-    """A secret's fields in Jinja2, where printing a missing one is an error."""
+    """A map in a secret's data. A field that it lacks must not become output."""
 
-    __slots__ = ()
+    __slots__ = ("was_missed",)
     GO_NAME = "map[string]interface {}"
+
+    def __missing__(self, name: str) -> Any:
+        self.was_missed = True
+        raise KeyError(name)
 
 
 class VersionedData(SecretFields):
@@ -47,7 +51,7 @@ class VersionedData(SecretFields):
             log.warning(
                 "a KV version 2 secret has no .Data.%s; use .Data.data.%s", name, name
             )
-        raise KeyError(name)
+        return super().__missing__(name)
 
 
 class SecretAuth(Record, frozen=True, kw_only=True):
@@ -107,6 +111,21 @@ class Certificate(PemData, frozen=True, kw_only=True):
 VAULT_RECORDS = (SecretRecord, SecretAuth, SecretWrapInfo, PemData, Certificate)
 
 
+def _nested(fields: dict[str, Any]) -> dict[str, Any]:
+    return {
+        name: SecretFields(_nested(value)) if value.__class__ is dict else value
+        for name, value in fields.items()
+    }
+
+
+def maps_in(data: dict[str, Any]) -> Iterator[SecretFields]:
+    """Yield a secret's data, and the maps below it."""
+    if isinstance(data, SecretFields):
+        yield data
+        for value in data.values():
+            yield from maps_in(value)
+
+
 def _record(secret: Secret, number: Callable[[str], Any] | None) -> SecretRecord:
     fields, auth, wrap = secret.fields(number), secret.auth, secret.wrap_info
     is_versioned = all(type(fields.get(name)) is dict for name in ("data", "metadata"))
@@ -115,7 +134,7 @@ def _record(secret: Secret, number: Callable[[str], Any] | None) -> SecretRecord
         lease_id=secret.lease_id,
         lease_duration=secret.lease_duration,
         renewable=secret.renewable,
-        data=VersionedData(fields) if is_versioned else fields,
+        data=(VersionedData if is_versioned else SecretFields)(_nested(fields)),
         warnings=secret.warnings,
         auth=auth and SecretAuth(**msgspec.structs.asdict(auth)),
         wrap_info=wrap and SecretWrapInfo(**msgspec.structs.asdict(wrap)),
@@ -130,11 +149,7 @@ def go_secret(secret: Secret) -> SecretRecord:
 
 def python_secret(secret: Secret) -> SecretRecord:
     """Convert a Vault secret to a Jinja2 record, with numbers as int or float."""
-    record = _record(secret, None)
-    if type(record.data) is not VersionedData:
-        return msgspec.structs.replace(record, data=SecretFields(record.data))
-    record.data["data"] = SecretFields(record.data["data"])
-    return record
+    return _record(secret, None)
 
 
 def secret_names(secret: Secret) -> list[str]:
