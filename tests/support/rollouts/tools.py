@@ -27,7 +27,7 @@ from pyconsul_client.client import Client
 from pyconsul_client.errors import TransportError
 from pyconsul_client.queries import Kind
 from pyconsul_client.records import ServiceEntry
-from pyconsul_envconsul import cache, coordinator, startup, watch
+from pyconsul_envconsul import cache, coordinator, partial_prefix, startup, watch
 from pyconsul_envconsul.config import SCHEMA, Config
 from pyconsul_envconsul.service import Service
 from pyconsul_envconsul.state import State
@@ -469,6 +469,7 @@ def _watch(state, on_results):
 _OUTSIDE = [
     (agent_link, "Client", lambda **given: Client(**given, transport=_transport())),
     (startup, "fetch_all", lambda *_, **__: _process().fetch_all()),
+    (partial_prefix, "partial_prefix_error", lambda *_: asyncio.sleep(0, "")),
     (watch, "Watch", _watch),
     (health, "probe", lambda _: _process().host.probe()),
     (registration, "probe", lambda _: _process().host.probe()),
