@@ -104,6 +104,8 @@ def test_a_file_does_not_turn_off_the_tls_of_a_variable(tool):
     assert options.tls
     assert not warnings
     assert not tool(text, environ, "-consul-ssl=false")[0].tls
+    environ = {"CONSUL_HTTP_ADDR": "https://agent:8501"}
+    assert tool('consul { address = "agent:8501" }', environ)[0].tls
 
 
 @EVERY_TOOL

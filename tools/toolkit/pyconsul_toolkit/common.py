@@ -453,6 +453,9 @@ def layered(
     if schema.get(variables, "consul.ssl.enabled"):
         # As in the originals, a file cannot make the tool send its token in plain text.
         schema.get(file, "consul.ssl", {}).pop("enabled", None)
+    address = schema.get(file, "consul.address")
+    if schema.get(variables, "consul.address") == f"https://{address}":
+        del file["consul"]["address"]  # It names the same port, which needs TLS.
     given = _configured(file, flags, keys)
     kept = precedence.without_overridden(variables, given)
     values = LoadedValues(schema.merge(kept, given, keys))
