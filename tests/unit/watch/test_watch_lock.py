@@ -36,6 +36,11 @@ def test_commands_that_cannot_be(refused, words, text):
     assert refused(lock_main, words).startswith(text)
 
 
+def test_an_empty_command_is_no_successful_job(capfd):
+    assert lock_main(["jobs/backup", ""]) == 1
+    assert "child command must be specified" in capfd.readouterr().err
+
+
 def test_an_agent_that_refuses(capfd, monkeypatch):
     with StubAgent() as stub:
         monkeypatch.setenv("CONSUL_HTTP_ADDR", stub.address)

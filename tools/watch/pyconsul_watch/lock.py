@@ -100,7 +100,7 @@ class Settings:
 def _run(flags: Flags) -> int:
     if flags.number("n") <= 0:
         return fail("Lock holder limit must be positive")
-    if len(flags.operands) < 2:
+    if not "".join(flags.operands[1:]).strip():
         return fail("Key prefix and child command must be specified")
     if timeout_of(flags) < 0:
         return fail("Timeout must be positive")
