@@ -26,6 +26,8 @@ ANONYMOUS_DENIED = "anonymous denied"
 
 The agent does not report whether it has hidden any items.
 """
+KEPT = "kept"
+"""ACLs have begun to hide keys, whose last values the result still has."""
 WARNINGS_MAX = 5
 """The maximum number of API paths for which a warning about missing results is logged.
 
@@ -256,6 +258,11 @@ def describe_omission(kind: str, path: str) -> str:
     ``ANONYMOUS`` if a request without a token got an empty result.
     """
     permission = read_permission(path)
+    if kind == KEPT:
+        return (
+            f"ACLs hide keys that keep their last values; grant {permission}, or "
+            "restart the program to drop them"
+        )
     if kind == UNREADABLE:
         return f"the result is empty, and the token lacks {permission}"
     if kind not in (ANONYMOUS, ANONYMOUS_DENIED):

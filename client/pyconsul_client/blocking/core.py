@@ -187,6 +187,7 @@ class ViewCore:
         "inherited",
         "is_anonymous",
         "is_denied",
+        "keeps_hidden_keys",
         "monotonic",
         "ready",
         "rules",
@@ -216,6 +217,8 @@ class ViewCore:
         self._last_item: Any = None
         self.is_denied = False
         """Whether ``data`` is an empty list that the token cannot read."""
+        self.keeps_hidden_keys = False
+        """Whether ``data`` has keys that the last response lacked because of ACLs."""
         self.has_default_token: bool | None = None
         """Whether the agent's default token read the last empty list, if known."""
         self.is_anonymous = False
@@ -347,6 +350,7 @@ class ViewCore:
         if is_denied != self.is_denied or (is_denied and trust is not self.trust):
             verdict = Verdict.CHANGED
         self.trust, self.is_denied, self.inherited = trust, is_denied, None
+        self.keeps_hidden_keys = merges and not self._digest
         self._readable.clear()
         # A probe of a kept key would fail, and so prevent real deletions.
         self.remember(visible if merges else self.data)

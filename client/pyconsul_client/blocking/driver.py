@@ -18,6 +18,7 @@ from ..advice import (
     ANONYMOUS_DENIED,
     CLIENT_SETTINGS,
     DENIED,
+    KEPT,
     UNREADABLE,
     describe_omission,
     explained,
@@ -305,6 +306,8 @@ class View[Data = Any]:
             kind = ANONYMOUS_DENIED
         elif self.core.is_denied:
             kind = DENIED if kind else UNREADABLE
+        elif self.core.keeps_hidden_keys:
+            kind = KEPT
         if kind != self.omission:
             self.omission = kind
             if kind and self._on_omission is not None:

@@ -144,21 +144,31 @@ def test_a_tool_drops_a_deleted_key_but_not_a_hidden_one(tenant, start, tmp_path
         text = f"{{{{ ls('{tenant.name}') | map(attribute='key') | join(' ') }}}}"
         (tmp_path / "in.j2").write_text(text)
         words = ["-template=in.j2:keys"]
-    process = start(tool, "-config=c.hcl", *words)
+    address = f"127.0.0.1:{free_port()}"
+
+    def expect_health(status):
+        options = resolve({}, address=address)
+        until(lambda: request("GET", "/health", options=options)[0] == status)
+
+    process = start(tool, "-config=c.hcl", f"-status-addr={address}", *words)
     expect("a1", "b1")
+    expect_health(200)
     tenant.add("a2")
     expect("a1", "a2", "b1")
     tenant.allow("a")
     tenant.remove("a1")
     expect("a2", "b1")
+    expect_health(503)
     (tmp_path / "c.hcl").write_text('max_stale = "5s"')  # This replaces the views.
     (tmp_path / "keys").unlink()
     process.send_signal(signal.SIGHUP)
     expect("a2", "b1")
     tenant.add("a3")
     expect("a2", "a3", "b1")
+    expect_health(503)
     tenant.remove("b1")
     expect("a2", "a3")
+    expect_health(200)
 
 
 def test_the_last_visible_key_can_be_deleted_after_a_kept_one(tenant):

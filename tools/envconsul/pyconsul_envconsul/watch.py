@@ -11,7 +11,7 @@ import math
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Self, cast
 
-from pyconsul_client.advice import ANONYMOUS_DENIED, explained
+from pyconsul_client.advice import ANONYMOUS_DENIED, KEPT, describe_omission, explained
 from pyconsul_client.client import Client
 from pyconsul_client.errors import ApiError, HiddenError
 from pyconsul_client.queries import Kind, Query
@@ -77,6 +77,8 @@ class Watch:
         for view in map(self._views.get, self._queries) if self._views else ():
             if view.error is not None:
                 return f"{view.query.path}: {explained(view.error, view.query.path)}"
+            if view.omission == KEPT:
+                return f"{view.query.path}: {describe_omission(KEPT, view.query.path)}"
         return self._error or self._denial()
 
     def _denial(self) -> str:
