@@ -19,6 +19,7 @@ if TYPE_CHECKING:
 
     Process = Popen[bytes]
 
+_STACK_FOR_ARGUMENTS_MAX = 24 * 1024 * 1024  # Source: execve(2).
 CAN_EXEC = sys.platform != "win32"
 """Whether another program can replace this process."""
 LEAVES_ORPHANS = sys.platform != "win32"
@@ -31,6 +32,24 @@ def environment_bytes() -> dict[bytes, bytes]:
         return {os.fsencode(k): os.fsencode(v) for k, v in os.environ.items()}
     else:
         return dict(os.environb)
+
+
+def can_pass(argv: Sequence[str], environment: Mapping[bytes, bytes]) -> bool:
+    """Return whether the kernel's limit for their total size lets a program start."""
+    if sys.platform == "win32":
+        return True
+    else:
+        import resource
+
+        # Linux allows a quarter of the stack, of which musl's sysconf knows nothing.
+        stack = resource.getrlimit(resource.RLIMIT_STACK)[0]
+        if not 0 <= stack <= _STACK_FOR_ARGUMENTS_MAX:
+            stack = _STACK_FOR_ARGUMENTS_MAX
+        limit = max(os.sysconf("SC_ARG_MAX"), stack // 4)
+        sizes = [len(os.fsencode(word)) for word in argv]
+        sizes += (len(name) + 1 + len(value) for name, value in environment.items())
+        # Each string also has a terminator and a pointer.
+        return sum(sizes) + 9 * len(sizes) < limit
 
 
 def is_in_foreground() -> bool:

@@ -56,6 +56,26 @@ def test_health_fails_while_a_fault_keeps_the_environment(agent, start, tmp_path
     assert tool.end() == 12
 
 
+def test_many_large_variables_do_not_stop_the_child(agent, start):
+    put(agent, app__A="1")
+    tool = start("-prefix=app", "-wait=3s", STATUS, "sh", "-c", LOOP)
+    tool.until("start 1")
+    for number in range(60):  # Linux never accepts more than 6 MiB.
+        agent.put(f"/v1/kv/app/big/{number}", b"x" * 120_000)
+    until_health(tool, 503, "the variables together exceed")
+    assert tool.ask("/ready")[0] == 200
+    put(agent, app__A="2")
+    agent.request("DELETE", "/v1/kv/app/big/?recurse")
+    tool.until("start 2")
+
+
+def test_a_format_skips_the_key_of_an_empty_directory(agent, start):
+    put(agent, app__A="1")
+    agent.put("/v1/kv/app/empty/", b"")
+    tool = start("-prefix=app", "-format=docker")
+    assert (tool.wait(), tool.text()) == (0, "A=1\n")
+
+
 def test_a_wait_is_no_fault(agent, start):
     put(agent, app__A="1")
     tool = start("-prefix=app", "-wait=1h", STATUS, "sh", "-c", LOOP)

@@ -48,6 +48,8 @@ def render(
         return (json.dumps(dict(pairs), indent=2) + "\n").encode()
     lines: list[str] = []
     for name, value in pairs:
+        if name.endswith("/") and not value:
+            continue  # Consul's UI stores such a key for each directory.
         if reason := _unsupported_reason(name, value, form):
             raise ToolError(
                 FAILED,
@@ -68,6 +70,8 @@ def _unsupported_reason(name: str, value: str, form: str) -> str:
     ``""`` if the variable can be written.
     """
     if not _NAME.fullmatch(name):
+        if name[:1].isdigit():
+            return "its name begins with a digit; rename the key"
         return "its name is invalid; use -sanitize"
     if "\0" in value:
         return "its value has a NUL byte; use -format json"

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from pyconsul_client.advice import OmissionWarnings
 from pyconsul_client.errors import reason_of
+from pyconsul_support.platform.processes import can_pass
 from pyconsul_support.runtime.exits import ToolError
 from pyconsul_support.runtime.notify import NAMES, Notifier
 from pyconsul_toolkit.environ import inherited_environment, with_variables
@@ -211,7 +212,14 @@ class State:
         """Return why no child can start with ``variables``, or ``""``."""
         if self.line.format:  # Each format has its own limits.
             return ""
-        return defect_of(filtered(variables, self.config.filter))
+        if defect := defect_of(filtered(variables, self.config.filter)):
+            return defect
+        if can_pass(self.config.program.argv, self.full_environment(variables)):
+            return ""
+        return (
+            "the variables together exceed the system's limit (getconf ARG_MAX); "
+            "shorten them, or add some to -exec-env-denylist"
+        )
 
     def missing(self, variables: Variables) -> list[str]:
         """Return the required names that ``variables`` lacks."""
