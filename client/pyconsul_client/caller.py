@@ -11,10 +11,10 @@ import msgspec
 
 from pyconsul_support.timeouts import IdleTimeout
 
-from .advice import is_single_key
+from .advice import is_single_key, read_permission
 from .arguments import checked_path, duration, optional_text, warn_once
 from .blocking.trust import Trust, is_empty, require_readable, trust_of
-from .errors import ArgumentError, ProtocolError
+from .errors import ArgumentError, HiddenError, ProtocolError
 from .http.responses import REQUEST_TIMEOUT, Response, error_of
 from .options import Options
 
@@ -177,12 +177,16 @@ class Caller:
 
         response = await self.get(path, params, how)
         if how.on_denied == "error" and is_empty(path, response.body):
-            await require_readable(
-                (path, (*params, *self._read_params(how))),
-                (response.status, response.headers, response.body),
-                probe,
-                has_token=bool(self._options.token),
-            )
+            try:
+                await require_readable(
+                    (path, (*params, *self._read_params(how))),
+                    (response.status, response.headers, response.body),
+                    probe,
+                    has_token=bool(self._options.token),
+                )
+            except HiddenError as error:
+                error.add_note(f"The ACL token needs {read_permission(path)}.")
+                raise
         return response
 
     async def get(self, path: str, params: Params, how: Read) -> Response:

@@ -315,7 +315,7 @@ class Watcher:
         elif self._options.on_error == "retry" and not self._stopping:
             delay = self._backoff.next_delay()
             self._retry_at = anyio.current_time() + delay
-            self._reports.wrong(f"Retrying the handler in {delay:.1f}s")
+            self._reports.wrong(f"Retrying the handler in {delay:.1f}s; see -on-error")
 
     async def _next(self) -> Invocation:
         """Wait for a change or a retry; raise _FinishedError if the watch must stop."""
