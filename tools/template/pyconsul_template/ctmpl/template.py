@@ -15,7 +15,6 @@ from pyconsul_template.ctmpl.lookups import GoLookups
 from pyconsul_template.ctmpl.methods import call_method
 from pyconsul_template.ctmpl.nodes import Tree
 from pyconsul_template.ctmpl.parser import parse
-from pyconsul_template.ctmpl.secret_fields import rejecting_missing_fields
 from pyconsul_template.ctmpl.values import elements, pairs
 from pyconsul_template.data.block_cache import BlockCache
 from pyconsul_template.data.compiled import CompiledTemplate
@@ -131,7 +130,9 @@ class GoTemplate(CompiledTemplate):
     def _callable(self, function: Function, count: int) -> Callable[..., Any]:
         call = checked_call(function, count)
         if any(name == "secret" for name, _ in self._program.calls.values()):
-            call = rejecting_missing_fields(function.name, call, self._lookups)
+            from pyconsul_template.ctmpl.library.secret_fields import rejecting_missing
+
+            call = rejecting_missing(function.name, call, self._lookups)
         if not self._program.modifies_maps:
             return call
         if getattr(function.apply, "__self__", None) is self._lookups:

@@ -19,7 +19,7 @@ _MAKES_TEXT = re.compile(
 )
 
 
-def rejecting_missing_fields(
+def rejecting_missing(
     name: str, call: Callable[..., Any], tracker: QueryTracker
 ) -> Callable[..., Any]:
     """Wrap the function ``name`` if it converts its arguments to text."""
