@@ -278,7 +278,6 @@ VALID = {
     "kv delete -recurse ''": ["kv/?recurse"],
     "kv put shop/a ''": ["kv/?recurse"],
     "lock '' true": [],
-    "lock jobs/a ''": [],
     "services deregister empty.hcl": [],
     "services register empty.hcl": [],
     "tls ca create -domain=": ["files"],

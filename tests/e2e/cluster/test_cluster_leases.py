@@ -20,7 +20,7 @@ def test_a_kept_node_is_no_target_for_exec_and_prune_deletes_it(tmp_path):
 
         async def exec_targets():
             async with Client(address) as api:
-                return (await matching_nodes(api, {}, foreign=True)).visible
+                return set((await matching_nodes(api, {}, foreign=True)).visible)
 
         def doctor_findings():
             words = [*server.PROGRAM, "doctor", f"-http-addr={address}"]

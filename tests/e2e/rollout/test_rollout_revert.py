@@ -39,7 +39,8 @@ class Scene:
         block = rollout(port, "a")
         flag = write(self.folder, prefix={"path": "app"}, wait="1ms", rollout=block)
         http = self.agent.ports["http"]
-        self.tool = Tool(self.folder, http, flag, *app(port), CONSUL_HTTP_TOKEN=token)
+        words = flag, "-exec-env-denylist=A", *app(port)  # It is too large for a child.
+        self.tool = Tool(self.folder, http, *words, CONSUL_HTTP_TOKEN=token)
         until_statuses(self.agent, "current")
 
     def sync(self, **files):
