@@ -63,6 +63,10 @@ def has_exited(history, seen):
     return seen["status"] != "running"
 
 
+def has_failed(history, seen):
+    return seen["status"] == "exit 14"
+
+
 def has_drained(history, seen):
     """Return whether the application has finished, unless it has lost its log pipe."""
     return "drained" in seen.get("signals", ()) or history.setup["script"] == "pipeline"
@@ -266,6 +270,19 @@ def route_to_an_unreadable_service(history):
     return is_routed and not only_service_becomes_unreadable(history)
 
 
+@exempt(
+    "template",
+    "0.3 0.5 0.13 original",
+    f"status {OUTPUT}",
+    ends=True,
+    requires=has_failed,
+)
+def single_run_with_an_unreadable_service(history):
+    """The service counts as empty, and the run exits with status 0."""
+    routes = [step[2] for step in history.steps if step[1:2] == ["lb/routes/pay"]]
+    return history.last == "once" and routes[-1:] == ["%NS-billing"]
+
+
 @exempt("template", "0.3 0.3-exec original", OUTPUT, ends=True)
 def only_service_becomes_unreadable(history):
     """The service counts as empty. The checkout waits, as for a wrong token."""
@@ -323,10 +340,6 @@ def _starts_with_only_hidden_keys(history):
 
 
 # -- Replication
-
-
-def has_failed(history, seen):
-    return seen["status"] == "exit 14"
 
 
 @exempt("replicate", "0.3 0.4 0.5 0.13", "status", requires=has_failed)
