@@ -25,6 +25,8 @@ ALGORITHMS = frozenset(
 
 All are asymmetric, because a shared secret would also let a verifier sign tokens.
 """
+_OIDC_ALGORITHM = "RS256"
+"""The algorithm of an issuer that announces none (OpenID Connect Core, 3.1.3.7)."""
 _NO_KEY = "no known key successfully validated the token signature"
 _LEEWAY_S = 150
 """The default leeway in seconds for a JWT that lacks an ``nbf`` or ``exp`` claim.
@@ -36,7 +38,7 @@ _SKEW_S = 60
 
 
 class UnknownKeyError(ConsulError):
-    """None of the auth method's keys verifies the token's signature."""
+    """No key and algorithm of the auth method verifies the token's signature."""
 
 
 class JwtConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -163,12 +165,23 @@ def identify(
 
 
 def verify(
-    token: str, keys: Sequence[AllowedPublicKeys], config: JwtConfig, now: float
+    token: str,
+    keys: Sequence[AllowedPublicKeys],
+    config: JwtConfig,
+    now: float,
+    announced: Sequence[str] = (),
 ) -> dict[str, Any]:
-    """Return a JWT's claims; raise ``ConsulError`` if it is invalid at ``now``."""
-    # As in Consul, only OIDC discovery limits the algorithms by default.
-    default = ["RS256"] if config.discovery_url else sorted(ALGORITHMS)
-    claims = _verify_signature(token, keys, config.algorithms or default)
+    """Return a JWT's claims; raise ``ConsulError`` if it is invalid at ``now``.
+
+    ``announced`` has the algorithms of the issuer's discovery document.
+    """
+    if config.discovery_url and not config.algorithms:
+        algorithms = sorted(ALGORITHMS.intersection(announced)) or [_OIDC_ALGORITHM]
+        source = "JWTSupportedAlgs is not set, and the issuer's discovery allows"
+    else:
+        algorithms = config.algorithms or sorted(ALGORITHMS)
+        source = "JWTSupportedAlgs has"
+    claims = _verify_signature(token, keys, algorithms, source)
     _check_claims(claims, config, now)
     return claims
 
@@ -196,24 +209,30 @@ def map_claims(claims: Mapping[str, Any], config: JwtConfig) -> IdentityAttribut
 
 
 def _verify_signature(
-    token: str, keys: Sequence[AllowedPublicKeys], algorithms: Sequence[str]
+    token: str,
+    keys: Sequence[AllowedPublicKeys],
+    algorithms: Sequence[str],
+    source: str,
 ) -> dict[str, Any]:
-    """Verify a token's signature against the keys and return its claims."""
+    """Verify a token's signature against the keys and return its claims.
+
+    ``source`` introduces the list of ``algorithms`` in an error.
+    """
     import jwt
 
     if not token:
         raise ConsulError("missing jwt")
     signatures = jwt.PyJWS()
     try:
-        algorithm = signatures.get_unverified_header(token).get("alg")
+        algorithm = str(signatures.get_unverified_header(token).get("alg"))
         if algorithm not in algorithms:
-            raise ConsulError(
-                f"{_NO_KEY}: it is signed with {algorithm}, but JWTSupportedAlgs has "
+            raise UnknownKeyError(
+                f"{_NO_KEY}: it is signed with {algorithm}, but {source} "
                 f"{', '.join(algorithms)}"
             )
         for key in keys:
             try:
-                payload = signatures.decode(token, key, algorithms=algorithms)
+                payload = signatures.decode(token, jwt.Key.load(key, algorithm))
             except jwt.InvalidKeyError, jwt.InvalidSignatureError, TypeError:
                 continue  # The key does not match or has another type.
             claims = msgspec.json.decode(payload, type=dict[str, Any])

@@ -355,7 +355,8 @@ def _google_token(settings: GoogleSettings) -> str:
         claims = dict.fromkeys(("iss", "sub"), account["client_email"])
         claims |= {"scope": _GOOGLE_SCOPE, "iat": now, "exp": now + 3600}
         headers = {"kid": account["private_key_id"]}
-        return jwt.encode(claims, account["private_key"], "RS256", headers)
+        key = jwt.Key.load(account["private_key"], "RS256")
+        return jwt.encode(claims, key, "RS256", headers)
     except SettingsError, ValueError, KeyError, TypeError, jwt.PyJWTError:
         return ""
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import warnings
+from contextlib import suppress
 from typing import Any
 
 import jwt
@@ -198,8 +200,32 @@ def test_only_oidc_discovery_limits_the_algorithms_by_default(algorithm: str):
         assert log_in(source, algorithm, claims)
         with pytest.raises(ConsulError, match="JWTSupportedAlgs has RS256"):
             log_in(source, algorithm, claims, JWTSupportedAlgs=["RS256"])
-    with pytest.raises(ConsulError, match="JWTSupportedAlgs has RS256"):
+    with pytest.raises(ConsulError, match="discovery allows RS256"):
         log_in("oidc", algorithm, claims)
+
+
+@pytest.mark.parametrize(
+    ("announced", "configured", "accepted"),
+    [
+        ([], [], {"RS256"}),
+        (["RS256"], [], {"RS256"}),
+        (["ES256", "PS256"], [], {"ES256", "PS256"}),
+        (["none", "HS256"], [], {"RS256"}),
+        (["none", "HS256", "ES256"], [], {"ES256"}),
+        (["ES256"], ["PS256"], {"PS256"}),
+    ],
+)
+def test_the_algorithms_of_discovery(announced, configured, accepted):
+    config = jwts.read_config(KEY_SOURCES["oidc"] | {"JWTSupportedAlgs": configured})
+    keys, found = jwts.read_keys([pem(RSA), pem(KEY)]), set()
+    signers = {"RS256": RSA, "PS256": RSA, "ES256": KEY, "HS256": "s" * 32}
+    for algorithm, key in (signers | {"none": None}).items():
+        token = jwt.encode({"exp": NOW + 9}, key, algorithm)
+        # PyJWT deprecates keys that are not bound to an algorithm.
+        with suppress(jwts.UnknownKeyError), warnings.catch_warnings(action="error"):
+            jwts.verify(token, keys, config, NOW, announced)
+            found.add(algorithm)
+    assert found == accepted
 
 
 def test_an_oidc_token_needs_an_expiration_but_no_bound_audience():

@@ -7,7 +7,7 @@ from itertools import pairwise
 import pytest
 from jumping_time import run
 
-from pyconsul.acl.jwts import JwtConfig
+from pyconsul.acl.jwts import JwtConfig, UnknownKeyError
 from pyconsul.endpoints.authmethod import jwks
 from pyconsul.types.errors import ConsulError
 
@@ -80,4 +80,22 @@ def test_retries_back_off_and_delay_no_login(monkeypatch):
         server.is_up = True
         assert await cache.find(CONFIG, is_probe=True) is not good
 
+    run(main)
+
+
+def test_a_key_that_appears_just_after_a_fetch_is_accepted(monkeypatch):
+    def verify(token, keys, *_):
+        if keys[0] <= float(token):
+            raise UnknownKeyError("no known key")
+        return {}
+
+    async def main():
+        server, cache = KeyServer(monkeypatch), jwks.JwksCache()
+        await cache.find(CONFIG)
+        logins = [cache.verify(CONFIG, str(server.last_good)) for _ in range(20)]
+        assert await asyncio.gather(*logins) == [{}] * 20
+        first, second = server.requests
+        assert second - first >= 1 + jwks.RETRY_S
+
+    monkeypatch.setattr(jwks, "verify", verify)
     run(main)

@@ -213,7 +213,7 @@ def _token_request(credentials: _Credentials) -> dict[str, str]:
     try:
         assertion = jwt.encode(
             claims,
-            credentials.private_key,
+            jwt.Key.load(credentials.private_key, "RS256"),
             "RS256",
             {"kid": credentials.private_key_id},
         )

@@ -10,6 +10,8 @@ from urllib.parse import urlsplit
 import msgspec
 
 from pyconsul.types.errors import ConsulError
+from pyconsul_client.errors import ProtocolError
+from pyconsul_client.http.compression import take_decoder
 from pyconsul_support.outbound import http_client, tls_context
 
 if TYPE_CHECKING:
@@ -121,14 +123,18 @@ async def fetch(
                 content=content,
             ) as response,
         ):
-            async for piece in response.aiter_raw():
-                data += piece
-                if len(data) > SIZE_MAX:
-                    raise ProviderError(f"{url} returned more than {SIZE_MAX} bytes")
+            # An object store serves a compressed file as it is, whatever was requested.
+            decoder = take_decoder(dict(response.headers))
+            async for raw in response.aiter_raw():
+                for piece in decoder.feed(raw) if decoder else [raw]:
+                    data += piece
+                    if len(data) > SIZE_MAX:
+                        text = f"{url} returned more than {SIZE_MAX} bytes"
+                        raise ProviderError(text)
         return response.status_code, bytes(data)
     except TimeoutError, httpx.TimeoutException:
         raise ProviderError(f"{url} did not respond within {TIME_LIMIT_S}s") from None
-    except (httpx.HTTPError, httpx.InvalidURL) as error:
+    except (httpx.HTTPError, httpx.InvalidURL, ProtocolError) as error:
         raise ProviderError(f"request to {url} failed: {error}") from None
 
 

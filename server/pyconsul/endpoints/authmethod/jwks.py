@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import time
 from asyncio import Task
@@ -12,7 +13,14 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from pyconsul.acl.jwts import JwtConfig, UnknownKeyError, read_key_set, verify
+from pyconsul.acl.jwts import (
+    ALGORITHMS,
+    JwtConfig,
+    UnknownKeyError,
+    read_key_set,
+    verify,
+)
+from pyconsul.acl.rules import as_list
 from pyconsul.endpoints.authmethod.http_client import (
     ProviderError,
     check_url,
@@ -36,7 +44,7 @@ An issuer chooses how many keys it publishes. About 4,000 keys fit.
 """
 _KEY_BYTES: Final = 4096
 CACHE_TTL_S: Final = 300
-RETRY_S: Final = 10
+RETRY_S: Final = 1
 """The minimum number of seconds between two fetches of an issuer's public keys.
 
 This interval applies when the keys are fetched again because no cached key verifies a
@@ -70,6 +78,8 @@ class Issuer(msgspec.Struct):
     accepts_basic_auth: bool = True
     names_itself: bool = False
     """Whether authorization responses have the ``iss`` parameter of RFC 9207."""
+    algorithms: list[str] = msgspec.field(default_factory=list[str])
+    """The supported algorithms among those that the discovery document announces."""
     keys: list[AllowedPublicKeys] = msgspec.field(
         default_factory=list["AllowedPublicKeys"]
     )
@@ -178,13 +188,18 @@ class JwksCache:
         if config.discovery_url:
             # Discovered keys are valid only for that issuer, despite ``BoundIssuer``.
             config = replace(config, issuer=config.discovery_url)
-        issuer = await self.find(config)
-        try:
-            return verify(token, issuer.keys, config, time.time_ns() / 1e9)
-        except UnknownKeyError:
-            # The issuer may have rotated its keys.
+        cached = await self.find(config)
+        with contextlib.suppress(UnknownKeyError):
+            return _verify_with(cached, config, token)
+        # The issuer may have rotated its keys, even just after the last fetch.
+        if (issuer := await self.find(config, RETRY_S)) is cached:
+            await asyncio.sleep(RETRY_S)
             issuer = await self.find(config, RETRY_S)
-            return verify(token, issuer.keys, config, time.time_ns() / 1e9)
+        return _verify_with(issuer, config, token)
+
+
+def _verify_with(issuer: Issuer, config: JwtConfig, token: str) -> dict[str, Any]:
+    return verify(token, issuer.keys, config, time.time_ns() / 1e9, issuer.algorithms)
 
 
 def _key_bytes(key: AllowedPublicKeys) -> int:
@@ -215,6 +230,8 @@ async def _fetch_issuer(config: JwtConfig) -> Issuer:
             issuer.accepts_basic_auth = "client_secret_basic" in methods
         announced = discovery.get("authorization_response_iss_parameter_supported")
         issuer.names_itself = announced is True
+        names = as_list(discovery.get("id_token_signing_alg_values_supported"))
+        issuer.algorithms = [name for name in ALGORITHMS if name in names]
         url = issuer.endpoint("jwks_uri")
     document = await fetch_json(url, ca_pem)
     try:
