@@ -26,6 +26,7 @@ from pyconsul.endpoints.connect.ca_vault_session import LOCKOUT_S, RETRY_S
 from pyconsul.endpoints.context import ConnectOptions
 from pyconsul.lib.system_clock import SystemClock
 from pyconsul.mesh import certificates
+from pyconsul.mesh.settings import Settings
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.mesh import CAConfiguration
 
@@ -278,6 +279,72 @@ def test_a_lost_chain_returns_without_a_rotation(vault, tmp_path, monkeypatch):
             assert ca.active_root().root_cert == root.root_cert
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize("trigger", ["election", "set-config"])
+def test_a_new_default_issuer_becomes_the_root(vault, trigger):
+    config = settings(vault, trigger)
+    path = config["root_pki_path"]
+
+    async def main():
+        async with leader(config) as first, leader(config, first) as second:
+            ca, other = first.server.ca, second.server.ca
+            [old] = await until(ca.roots)
+            await until(other.roots)
+            made = vault.ask(
+                "PUT", f"{path}/root/rotate/internal", common_name="new", key_type="ec"
+            )["data"]
+            signer = ca.signer()
+            await ca.renew()  # An issuer that is only prepared changes nothing.
+            assert ca.signer() == signer
+
+            vault.ask("PUT", f"{path}/config/issuers", default=made["issuer_id"])
+            if trigger == "election":
+                ca.start()
+            else:
+                await configure(first, config)
+            await until(lambda: other.active_root().id != old.id)
+            new = ca.active_root()
+            assert new.root_cert.strip() == made["certificate"]
+            assert {root.id for root in ca.roots()} == {old.id, new.id}
+            own, crossed = map(certificates.read_certificate, new.intermediate_certs)
+            own.verify_directly_issued_by(crossed)
+            crossed.verify_directly_issued_by(
+                certificates.read_certificate(old.root_cert)
+            )
+
+            # An engine that has lost its CA must not cause a rotation.
+            signer = ca.signer()
+            vault.ask("DELETE", f"sys/mounts/{path}")
+            await ca.renew()
+            assert ca.signer() == signer
+
+    asyncio.run(main())
+
+
+def test_a_batch_token_is_reused(vault, tmp_path):
+    role = {"token_type": "batch", "secret_id_num_uses": 1}
+    login = add_login(vault, "approle", tmp_path, "batch", **role)
+
+    async def main():
+        async with leader(settings(vault, "batch", login)) as cluster:
+            await until(cluster.server.ca.roots)
+            await configure(cluster, settings(vault, "batch-next", login))
+            assert vault.logins("batch") == 1
+
+    asyncio.run(main())
+
+
+def test_a_mount_that_shortens_the_intermediate_gets_a_warning(vault, caplog):
+    root_below(vault, "untuned", "mesh-untuned")
+    provider = Vault(settings(vault, "untuned"))
+    root, usual = provider.read_root(), Settings()
+    _, csr = certificates.make_intermediate_request(usual, "a.consul")
+    provider.sign(root, csr, "a.consul", usual.intermediate_ttl)
+    assert "max_lease_ttl" not in caplog.text
+    vault.ask("PUT", "sys/mounts/mesh-untuned/tune", max_lease_ttl="768h")
+    provider.sign(root, csr, "a.consul", usual.intermediate_ttl)
+    assert "path=mesh-untuned ttl=768h wanted=8760h" in caplog.text
 
 
 @pytest.mark.parametrize(

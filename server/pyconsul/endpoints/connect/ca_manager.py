@@ -8,6 +8,7 @@ because RSA keys take seconds.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import hashlib
 import logging
 import uuid
@@ -25,6 +26,7 @@ from pyconsul.endpoints.connect.ca_vault import (
     Vault,
     check_files,
     check_required,
+    first_certificate,
     is_same_certificate,
     provider_of,
 )
@@ -32,7 +34,7 @@ from pyconsul.endpoints.connect.ca_vault_session import VaultSession
 from pyconsul.endpoints.context import Context
 from pyconsul.endpoints.mesh_enabled import is_mesh_enabled, wait_for_mesh
 from pyconsul.lib.operations import RETRYABLE, Operation
-from pyconsul.lib.tasks import Tasks
+from pyconsul.lib.tasks import Tasks, wait_for_event
 from pyconsul.mesh.settings import (
     BUILT_IN,
     Settings,
@@ -93,6 +95,7 @@ class CAManager:
     def __init__(self, server: Context) -> None:
         self._server = server
         self._tasks = Tasks()
+        self._reconfigured = asyncio.Event()
         self.change_lock = asyncio.Lock()
         self.vault_session = VaultSession(server)
 
@@ -212,6 +215,7 @@ class CAManager:
                 stored.provider,
             )
         while True:
+            self._reconfigured.clear()
             try:
                 if self._active() is None:
                     await self.initialize_root()
@@ -221,14 +225,13 @@ class CAManager:
                 maintenance.failed(error)
                 active = self._active()
                 signs = active is not None and self._state_of(active) is not None
-                await asyncio.sleep(
-                    (renewal_backoff if signs else backoff).next_delay()
-                )
+                wait_s = (renewal_backoff if signs else backoff).next_delay()
             else:
                 backoff.reset()
                 renewal_backoff.reset()
                 maintenance.succeeded()
-                await asyncio.sleep(_PRUNING_S)
+                wait_s = _PRUNING_S
+            await wait_for_event(self._reconfigured, wait_s)
 
     async def _provider_in_use(self) -> Vault | None:
         """Return the external CA provider, or ``None`` for the built-in CA.
@@ -347,6 +350,7 @@ class CAManager:
             if _is_same(wanted, stored, is_primary=self.is_primary) and not needs_key:
                 wanted = await self._with_agreed_index(wanted)
                 await self._propose("set-config", config=wanted)
+                self._reconfigured.set()  # Vault's issuer might have been replaced.
             elif not self.is_primary:
                 raise ConsulError(
                     "the CA provider and root can be changed only in the primary "
@@ -454,20 +458,21 @@ class CAManager:
 
         Consul has Vault sign each leaf certificate. A cluster that was migrated from
         Consul therefore has no intermediate certificate yet, and this method requests
-        the first one.
+        the first one. If Vault has another default issuer, that becomes the root.
         """
         if (provider := self.provider()) is None:
             return
+        known, chain = self.active_root(), ""
         # Without the lock, so that an unreachable Vault delays no change.
-        chain = await asyncio.to_thread(
-            provider.with_chain, self.active_root().root_cert
-        )
+        with contextlib.suppress(ValueError):  # The token's renewal reports an outage.
+            chain = await asyncio.to_thread(provider.read_root)
+        chain = chain or known.root_cert
         async with self.change_lock:
-            config = self.config()
-            if config is None or not self.uses_vault:
+            config, active = self.config(), self.active_root()
+            if config is None or not self.uses_vault or active.id != known.id:
                 return
-            state = self._state_of(self.active_root())
-            if state is not None:
+            state = self._state_of(active)
+            if state is not None and is_same_certificate(chain, active.root_cert):
                 await self._correct_root(state, config, chain)
                 ends = await asyncio.to_thread(_half_life, state.intermediate_cert)
                 if self._server.clock.now_ns() < ends:
@@ -493,7 +498,7 @@ class CAManager:
         key_id = await asyncio.to_thread(key_id_of, state.intermediate_cert)
         active = self.active_root()
         right = replace(active, signing_key_id=key_id)
-        if is_same_certificate(chain, active.root_cert):
+        if chain != first_certificate(chain):  # Otherwise, Vault has returned no chain.
             right = replace(right, root_cert=chain)
         if right != active:
             roots = [right if root.active else root for root in self.roots()]

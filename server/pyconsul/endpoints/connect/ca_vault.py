@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import logging
 import os
 from collections.abc import Mapping
 from functools import partial
@@ -22,13 +23,14 @@ from urllib.parse import quote
 
 from pyconsul.endpoints.connect.ca_vault_auth import AuthMethod
 from pyconsul.mesh.settings import HIDDEN, Settings, SettingsError, plain_names
-from pyconsul.types.durations import SECOND
+from pyconsul.types.durations import HOUR, SECOND
 from pyconsul.types.errors import BadRequestError
 from pyconsul.types.mesh import CAConfiguration
 from pyconsul_client.errors import ClientError
 from pyconsul_client.oneshot import request
 from pyconsul_client.options import read_ca_directory, read_ca_file, resolve
 
+_log = logging.getLogger("server.connect")
 VAULT = "vault"
 CA_VARIABLES = {
     "VAULT_CACERT": read_ca_file,
@@ -150,6 +152,7 @@ class Vault:
         self._namespace = texts["namespace"]
         self._pki_namespace = texts["rootpkinamespace"] or self._namespace
         self._first_lease_s = self._lease_s = 0.0
+        self._is_renewable = True
         try:
             self._options = resolve(
                 {},
@@ -176,14 +179,19 @@ class Vault:
         login = self._call_json("POST", self.auth.path, "auth", **body)
         self._token = str(login.get("client_token") or "")
         self._first_lease_s = self._lease_s = float(login.get("lease_duration") or 0)
+        self._is_renewable = login.get("renewable") is not False
 
     def reuse_login(self, other: Vault | None) -> bool:
         """Take over and renew ``other``'s token; return whether it is still good."""
         if other is None or other.login_identity != self.login_identity:
             return False
         self._token, self._first_lease_s = other._token, other._first_lease_s
+        self._is_renewable = other._is_renewable  # A batch token is not.
         try:
-            self._lease_s = self._renew()
+            if self._is_renewable:
+                self._lease_s = self._renew()
+            else:
+                self._lease_s = float(self._look_up_token().get("ttl") or 0)
         except DeniedError:
             return False
         # The lease shrinks as the token approaches its maximum TTL.
@@ -192,9 +200,9 @@ class Vault:
     def read_root(self) -> str:
         """Return the engine's CA certificate and its issuers, or ``""`` without one."""
         root = self._pem("ca/pem")[1]
-        return root and self.with_chain(root)
+        return root and self._with_chain(root)
 
-    def with_chain(self, root: str) -> str:
+    def _with_chain(self, root: str) -> str:
         """Return ``root``'s chain in Vault, or ``root`` if none can be read."""
         from pyconsul.mesh.certificates import read_certificates
 
@@ -221,7 +229,7 @@ class Vault:
         """
         status, root = self._pem("ca/pem")
         if root:
-            return self.with_chain(root)
+            return self._with_chain(root)
         mount = f"sys/mounts/{self.path}"
         ttl = f"{settings.root_ttl // SECOND}s"
         lease = {"max_lease_ttl": ttl}
@@ -245,15 +253,27 @@ class Vault:
 
     def sign(self, root: str, request: str, trust_domain: str, ttl: int) -> str:
         """Sign an intermediate CSR with ``root``; ``ttl`` is in nanoseconds."""
+        from pyconsul.mesh.certificates import certificate_info
+
         path, ttl_s = f"{self._issuer(root)}/sign-intermediate", f"{ttl // SECOND}s"
         sign = partial(self._certificate, path, csr=request, format="pem", ttl=ttl_s)
         name = f"sec-{token_hex(4)}.vault.ca.{trust_domain[:_SHORT]}.consul"
         try:
             uri = f"spiffe://{trust_domain}"
-            return sign(common_name=name, uri_sans=uri, max_path_length=0)
+            signed = sign(common_name=name, uri_sans=uri, max_path_length=0)
         except ForbiddenError:
             # A policy can allow only the parameters that Consul sends (observed).
-            return sign(use_csr_values=True)
+            signed = sign(use_csr_values=True)
+        info = certificate_info(signed)
+        if (lifetime := info.not_after - info.not_before) < ttl - HOUR:
+            _log.warning(
+                "Vault has shortened the intermediate certificate; raise the engine's "
+                "max_lease_ttl, unless its CA expires then: path=%s ttl=%dh wanted=%dh",
+                self.path,
+                lifetime // HOUR,
+                ttl // HOUR,
+            )
+        return signed
 
     def cross_sign(self, root: str, certificate: str) -> str:
         """Have Vault cross-sign another root's certificate with ``root``."""
@@ -290,7 +310,7 @@ class Vault:
         """Renew the Vault token and return the seconds until the next renewal."""
         if self.auth is not None:  # ``log_in`` or ``reuse_login`` has just done it.
             return self._lease_s / 2 or inf
-        token = self._call_json("GET", "auth/token/lookup-self", "data")
+        token = self._look_up_token()
         left_s = token.get("ttl")
         if not left_s:
             return inf
@@ -300,6 +320,9 @@ class Vault:
                 "configure a new token"
             )
         return self._renew() / 2
+
+    def _look_up_token(self) -> dict[str, Any]:
+        return self._call_json("GET", "auth/token/lookup-self", "data")
 
     def _renew(self) -> float:
         renewed = self._call_json("POST", "auth/token/renew-self", "auth")

@@ -27,7 +27,7 @@ _ROLES_MAX = 16
 
 
 class VaultSession:
-    """Shares one login among the leader's operations, for as long as it can be renewed.
+    """Shares one login among the leader's operations, for as long as it lasts.
 
     A secret ID can have a limited number of uses.
     """
