@@ -431,6 +431,27 @@ def test_a_registration_on_a_full_disk_changes_nothing(
     asyncio.run(run())
 
 
+def test_a_restarted_agent_removes_only_a_services_own_sidecar(tmp_path: Path) -> None:
+    async def run() -> None:
+        config = with_changes(CONFIG, data_dir=str(tmp_path))
+        agent, _ = agent_of(config)
+        for definition in (
+            with_sidecar("a", 1),
+            ttl_service("b"),
+            ttl_service("b-sidecar-proxy"),
+        ):
+            await agent.register_service(definition, "", replace_checks=False)
+        agent.stop_checks()
+        again, _ = agent_of(config)
+        again.load(config)
+        for name in "ab":
+            await again.deregister_service(name, "")
+        assert list(again.services()) == ["b-sidecar-proxy"]
+        again.stop_checks()
+
+    asyncio.run(run())
+
+
 def test_concurrent_registrations_get_different_sidecar_ports(tmp_path: Path) -> None:
     async def run() -> None:
         agent, _ = agent_of(with_changes(CONFIG, data_dir=str(tmp_path)))

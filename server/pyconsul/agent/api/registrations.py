@@ -145,6 +145,8 @@ class Registrations:
         file.
         """
         self._configured_checks: set[str] = set()
+        self._sidecars: set[str] = set()
+        """The IDs of the services that were registered as a ``SidecarService``."""
         self.forbidden_checks: dict[str, HealthCheck] = {}
         """The script checks in ``data_dir`` that the configuration keeps from loading.
 
@@ -361,7 +363,8 @@ class Registrations:
         sidecar = sidecar_definition(definition, used, self._sidecar_range, port)
         if sidecar is not None:
             validate_completed_sidecar(sidecar)
-            plans.append(plan_service(sidecar, sidecar.token or token, node))
+            plan = plan_service(sidecar, sidecar.token or token, node)
+            plans.append(replace(plan, is_sidecar=True))
         return plans
 
     def _add_service(
@@ -387,6 +390,10 @@ class Registrations:
             self._configured_services.add(service.id)
         else:
             self._configured_services.discard(service.id)
+        if plan.is_sidecar:
+            self._sidecars.add(service.id)
+        else:
+            self._sidecars.discard(service.id)
         named = {planned.check.check_id for planned in plan.checks}
         for check in self._removable_checks(service.id) if replace_checks else ():
             if check.check_id not in named and not _maintenance(check):
@@ -406,6 +413,7 @@ class Registrations:
             self.local.remove_service(removed_id)
             self._check_tags.service_removed(removed_id)
             self._configured_services.discard(removed_id)
+            self._sidecars.discard(removed_id)
             for check in self._removable_checks(removed_id):
                 self._remove_check(check.check_id)
             self._token_origins.by_user.pop((StoredService, removed_id), None)
@@ -422,13 +430,14 @@ class Registrations:
     def _sidecar_ids(self, service_id: str) -> tuple[str, ...]:
         """Return a tuple with the ID of the sidecar to deregister along with a service.
 
-        The ID is ``<service_id>-sidecar-proxy``. With ACLs enabled, the tuple is empty
-        if that ID belongs to an unrelated sidecar. A sidecar is unrelated if it proxies
-        another service and was also registered with another token. This prevents a
-        client from removing someone else's sidecar by registering and deregistering a
-        matching ID.
+        A proxy that was registered separately stays, because its owner deregisters it
+        next, and would get an error. With ACLs, a sidecar also stays if it proxies
+        another service and has another token, so that a client cannot remove it by
+        registering and deregistering a matching ID.
         """
         local, sidecar_id = self.local, service_id + SIDECAR_SUFFIX
+        if sidecar_id not in self._sidecars:
+            return ()
         parent, sidecar = local.service(service_id), local.service(sidecar_id)
         if self.acl_enabled and parent is not None and sidecar is not None:
             destination = sidecar.proxy_destination

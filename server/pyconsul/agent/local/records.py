@@ -76,6 +76,8 @@ class PlannedService(msgspec.Struct, frozen=True):
     service: NodeService
     token: SecretStr
     checks: list[PlannedCheck]
+    is_sidecar: bool = False
+    """Whether the service is the ``SidecarService`` of another one."""
 
     def with_default(self, token: str) -> PlannedService:
         """Return the plan with this token wherever it has none."""
