@@ -14,7 +14,7 @@ from pyconsul_support.timeouts import IdleTimeout
 from .advice import is_single_key, read_permission
 from .arguments import checked_path, duration, optional_text, warn_once
 from .blocking.trust import Trust, is_empty, require_readable, trust_of
-from .errors import ArgumentError, HiddenError, ProtocolError
+from .errors import ApiError, ArgumentError, HiddenError, ProtocolError
 from .http.responses import REQUEST_TIMEOUT, Response, error_of
 from .options import Options
 
@@ -226,6 +226,21 @@ class Caller:
         response = await self.send(method, path, params, body=body, dc=dc)
         if response.status != 200:
             raise error_of(response)
+
+    async def remove(
+        self, path: str, missing: str, *, method: str = "PUT", dc: str = ""
+    ) -> bool:
+        """Send a deletion; return ``False`` if its error starts with ``missing``.
+
+        The text decides, because a proxy can also send a 404, and older agents a 500.
+        """
+        try:
+            await self.done(path, method=method, dc=dc)
+        except ApiError as error:
+            if not error.text.startswith(missing):
+                raise
+            return False
+        return True
 
     async def send(
         self,

@@ -174,10 +174,6 @@ class Registration:
                     await agent.deregister_check(check_id)
                 except ArgumentError as error:
                     self._warn("remove an old check of", error)
-                except ApiError:
-                    # Another worker can remove it at the same time.
-                    if check_id in await agent.checks():
-                        raise
 
     async def _register_heartbeat(self) -> None:
         # Inside the definition, this check would renumber the application's checks.
@@ -264,8 +260,6 @@ class Registration:
                         await agent.deregister_service(self.id)
                     return
                 except ClientError as failure:
-                    if "Unknown service" in str(failure):
-                        return
                     error = failure
                 await anyio.sleep(RETRY_S)
         self._warn("deregister", error)

@@ -56,11 +56,6 @@ ALONE = [
         "pyconsul checks the token first, and responds to a denial with 403.",
     ),
     Known(
-        r"^DELETE acl/.*(none|dead) \(management\)",
-        _STATUS,
-        "Deleting an unknown ACL object succeeds.",
-    ),
-    Known(
         r"^GET connect/intentions/.*dead|ca/configuration invalid \(management",
         _STATUS,
         "pyconsul responds with 404 or 400 instead of 500.",

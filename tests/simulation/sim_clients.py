@@ -23,6 +23,7 @@ from pyconsul.types.errors import (
     ConsulError,
     NoLeaderError,
     PermissionDeniedError,
+    missing_acl_record,
 )
 from pyconsul.types.kv.history import DiffQuery, Point, Retention, RetentionRequest
 from pyconsul.types.messages import (
@@ -53,6 +54,8 @@ UNSURE = "unsure"
 """Nobody knows."""
 DENIED = "denied"
 """The token does not allow it, or does not exist."""
+MISSING = "missing"
+"""The ACL record to delete does not exist."""
 INVALID = "invalid"
 """The request was rejected, for example because a server is too old for it."""
 KEY_TTL_S = 1.0
@@ -140,6 +143,8 @@ def _outcome(error: BaseException) -> Outcome:
         return Reply(False)
     if isinstance(error, NoLeaderError):
         return REFUSED
+    if missing_acl_record(error):
+        return MISSING
     if isinstance(error, PermissionDeniedError):
         return DENIED
     return INVALID if isinstance(error, BadRequestError) else UNSURE

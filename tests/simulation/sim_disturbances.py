@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from cluster_sim import MANAGEMENT, Period, SimServer
 from raft_membership import demote, remove_server
-from sim_clients import NARROW_ACCESSOR, Asking, Outcome
+from sim_clients import MISSING, NARROW_ACCESSOR, Asking, Outcome
 
 from pyconsul.types.acl import ACLTokenDeleteRequest
 from pyconsul.types.errors import ConsulError
@@ -243,7 +243,8 @@ def _delete_token(run: Run, words: list[str]) -> None:
     deletion.begin = min(deletion.begin, cluster.clock.now)
 
     def then(outcome: Outcome) -> None:
-        if isinstance(outcome, Reply):
+        # An earlier attempt can have succeeded without a reply.
+        if isinstance(outcome, Reply) or outcome is MISSING:
             deletion.end = cluster.clock.now
         else:
             cluster.clock.at(cluster.clock.now + 0.1, lambda: _delete_token(run, words))

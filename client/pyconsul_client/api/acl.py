@@ -144,9 +144,10 @@ class ACLObjectsApi[T]:
         body = encode(merged(old.value, changes))
         return await self._caller.write("PUT", path, self._one, body=body, dc=dc)
 
-    async def delete(self, id: str, *, dc: str = "") -> None:
-        """Delete an object."""
-        await self._caller.done(name_in(f"{self._path}/", id), method="DELETE", dc=dc)
+    async def delete(self, id: str, *, dc: str = "") -> bool:
+        """Delete an object; return ``False`` if it does not exist."""
+        path = name_in(f"{self._path}/", id)
+        return await self._caller.remove(path, "Cannot find ", method="DELETE", dc=dc)
 
     async def list(self, how: Read = PLAIN) -> Found[builtins.list[T]]:
         """Return all objects of this type."""
@@ -169,12 +170,12 @@ class ACLTokensApi(ACLObjectsApi[ACLToken]):
         """Return the client's own token."""
         return (await self._caller.read("/v1/acl/token/self", _TOKEN)).value
 
-    async def delete(self, id: str, *, dc: str = "") -> None:
+    async def delete(self, id: str, *, dc: str = "") -> bool:
         """Delete a token; raise ApiError 404 if no token has this accessor ID."""
-        # An agent can report success for a secret ID, although the token stays valid.
+        # Consul 1.7 reports success for a secret ID, although the token stays valid.
         if (await self.get(id, Read(dc=dc, consistent=True))).value is None:
             raise ApiError(404, "no token has this accessor ID; do not pass a secret")
-        await super().delete(id, dc=dc)
+        return await super().delete(id, dc=dc)
 
     async def clone(self, id: str, description: str = "", *, dc: str = "") -> ACLToken:
         """Create a token with the same permissions as another one."""

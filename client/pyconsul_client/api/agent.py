@@ -60,17 +60,19 @@ class AgentApi:
         """
         await self._caller.done("/v1/agent/service/register", body=encode(definition))
 
-    async def deregister_service(self, id: str) -> None:
-        """Deregister a service and its checks from the agent."""
-        await self._caller.done(name_in("/v1/agent/service/deregister/", id))
+    async def deregister_service(self, id: str) -> bool:
+        """Deregister a service and its checks; return ``False`` for an unknown ID."""
+        path = name_in("/v1/agent/service/deregister/", id)
+        return await self._caller.remove(path, "Unknown service")
 
     async def register_check(self, definition: Mapping[str, Any]) -> None:
         """Register a check; ``definition`` uses the HTTP API's field names."""
         await self._caller.done("/v1/agent/check/register", body=encode(definition))
 
-    async def deregister_check(self, id: str) -> None:
-        """Deregister a check from the agent."""
-        await self._caller.done(name_in("/v1/agent/check/deregister/", id))
+    async def deregister_check(self, id: str) -> bool:
+        """Deregister a check; return ``False`` for an unknown ID."""
+        path = name_in("/v1/agent/check/deregister/", id)
+        return await self._caller.remove(path, "Unknown check")
 
     async def update_check(self, id: str, status: str, output: str = "") -> None:
         """Set a TTL check's status to ``passing``, ``warning`` or ``critical``."""

@@ -85,8 +85,8 @@ class SyncACLObjectsApi[T](Group):
         """
         return self._call("update", timeout, id, changes, dc=dc)
 
-    def delete(self, id: str, *, dc: str = "", timeout: float | None = None) -> None:
-        """Delete an object."""
+    def delete(self, id: str, *, dc: str = "", timeout: float | None = None) -> bool:
+        """Delete an object; return ``False`` if it does not exist."""
         return self._call("delete", timeout, id, dc=dc)
 
     def list(
@@ -113,7 +113,7 @@ class SyncACLTokensApi(SyncACLObjectsApi[ACLToken]):
         """Return the client's own token."""
         return self._call("self", timeout)
 
-    def delete(self, id: str, *, dc: str = "", timeout: float | None = None) -> None:
+    def delete(self, id: str, *, dc: str = "", timeout: float | None = None) -> bool:
         """Delete a token; raise ApiError 404 if no token has this accessor ID."""
         return self._call("delete", timeout, id, dc=dc)
 
@@ -220,8 +220,8 @@ class SyncAgentApi(Group):
         """
         return self._call("register_service", timeout, definition)
 
-    def deregister_service(self, id: str, *, timeout: float | None = None) -> None:
-        """Deregister a service and its checks from the agent."""
+    def deregister_service(self, id: str, *, timeout: float | None = None) -> bool:
+        """Deregister a service and its checks; return ``False`` for an unknown ID."""
         return self._call("deregister_service", timeout, id)
 
     def register_check(
@@ -230,8 +230,8 @@ class SyncAgentApi(Group):
         """Register a check; ``definition`` uses the HTTP API's field names."""
         return self._call("register_check", timeout, definition)
 
-    def deregister_check(self, id: str, *, timeout: float | None = None) -> None:
-        """Deregister a check from the agent."""
+    def deregister_check(self, id: str, *, timeout: float | None = None) -> bool:
+        """Deregister a check; return ``False`` for an unknown ID."""
         return self._call("deregister_check", timeout, id)
 
     def update_check(

@@ -27,6 +27,14 @@ def warn(text: str) -> None:
     print(f"Warning: {printable(text)}", file=sys.stderr)
 
 
+def without_secret(message: str, given: str) -> str:
+    """Hide the ID ``given`` in an error message if it might be a token's secret."""
+    from pyconsul_support.redaction import HIDDEN
+
+    is_uuid = [len(part) for part in given.split("-")] == [8, 4, 4, 4, 12]
+    return message.replace(given, HIDDEN) if is_uuid else message
+
+
 def print_json(value: object, indent: int | str = 4) -> int:
     """Print a value as indented JSON and return exit status 0."""
     for text_line in go_json(value, indent).split("\n"):

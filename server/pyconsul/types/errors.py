@@ -82,7 +82,7 @@ def is_acl_not_found(error: BaseException) -> bool:
 
 
 def missing_acl_record(error: BaseException) -> str:
-    """Return the kind of ACL record that a Consul leader did not find, or ``""``.
+    """Return the kind of ACL record that the leader did not find, or ``""``.
 
     Observed: this text is about the object of a request, not about its token.
     """
@@ -135,6 +135,13 @@ class AclNotFoundError(PermissionDeniedError):
 
     def __init__(self, text: str = ACL_NOT_FOUND) -> None:
         super().__init__(text)
+
+
+class MissingAclRecordError(AclNotFoundError):
+    """A deletion has found no ACL record. ``missing_acl_record`` reads the message."""
+
+    def __init__(self, noun: str) -> None:
+        super().__init__(f"{noun} does not exist: {ACL_NOT_FOUND}")
 
 
 class InternalKeyError(PermissionDeniedError):

@@ -320,30 +320,6 @@ VALID = {
 """The slips that are valid input, as in Consul, with the state that each changes."""
 
 ONLY_HERE = {
-    **{
-        line: []
-        for line in (
-            "acl auth-method delete -name=missing",
-            "acl auth-method delete -name={secret}",
-            "acl auth-method delete -http-addr={n2} -name=ci",
-            "acl auth-method delete -datacenter=dc2 -name=ci",
-            "acl binding-rule delete -id={unknown}",
-            "acl binding-rule delete -id={secret}",
-            "acl binding-rule delete -http-addr={n2} -id={rule}",
-            "acl binding-rule delete -datacenter=dc2 -id={rule}",
-            "acl policy delete -id={unknown}",
-            "acl policy delete -id={secret}",
-            "acl role delete -id={unknown}",
-            "acl role delete -id={secret}",
-            "acl token delete -accessor-id={unknown}",
-            "services deregister -id=missing",
-            "services deregister -id=web",
-            "services deregister -id=WEB-1",
-            "services deregister -id={secret}",
-            "services deregister -http-addr={n2} -id=web-1",
-            "services deregister api.hcl",
-        )
-    },
     # Existing files call the global entry by other names.
     "config delete -kind=proxy-defaults -name=typo": ["config/proxy-defaults"],
     "config write proxy-typo.hcl": ["config/proxy-defaults"],

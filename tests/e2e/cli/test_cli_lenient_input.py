@@ -3,10 +3,8 @@
 import json
 
 import pytest
-from intro_tokens import authorization
 from secured_agent import SecuredAgent
 
-UNKNOWN_ID = "0badc0de-0000-4000-8000-00000000dead"
 DEFAULTS = {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}}
 
 
@@ -24,60 +22,10 @@ def secured(tmp_path_factory):
         agent.stop()
 
 
-def test_a_cleanup_can_be_repeated_without_acls(agent):
-    agent.put("/v1/agent/service/register", {"ID": "web-1", "Name": "web"})
-    first, second = (agent.run("services", "deregister", "-id=web-1") for _ in "12")
-    assert (first.returncode, first.stdout) == (0, "Deregistered service: web-1\n")
-    assert (first.stderr, agent.get("/v1/agent/services")) == ("", {})
-    assert (second.returncode, second.stdout) == (0, "")
-    assert "no service with that ID" in second.stderr
-    agent.put("/v1/agent/service/deregister/web-1")
-
-
-@pytest.mark.parametrize("kind", ["token", "policy", "role", "binding-rule"])
-def test_the_api_deletes_an_unknown_record(secured, kind):
-    assert secured.request("DELETE", f"/v1/acl/{kind}/{UNKNOWN_ID}") == (200, True)
-
-
-def test_a_deletion_in_another_case_is_reported_as_done(secured):
-    accessor = secured.put("/v1/acl/token", {})["AccessorID"]
-    keys = authorization()["authorization"]["static"]["jwt_validation_pub_keys"]
-    method = {"JWTValidationPubKeys": keys}
-    secured.put(
-        "/v1/acl/auth-method", {"Name": "gitLab", "Type": "jwt", "Config": method}
-    )
-    for words in (
-        ("token", f"-accessor-id={accessor.upper()}"),
-        ("auth-method", "-name=GitLab"),
-    ):
-        first, second = (secured.run("acl", words[0], "delete", words[1]) for _ in "12")
-        assert ("deleted successfully" in first.stdout, first.stderr) == (True, "")
-        assert (second.stdout, "Nothing was deleted" in second.stderr) == ("", True)
-
-
 def test_a_secret_cannot_become_an_accessor(secured):
     secret = secured.put("/v1/acl/token", {})["SecretID"]
     status, text = secured.request("PUT", "/v1/acl/token", {"AccessorID": secret})
     assert (status, text) == (500, "Invalid Token: AccessorID is already in use")
-
-
-def test_a_token_without_acl_access_learns_nothing(secured):
-    weak, other = (secured.new_token('mesh = "read"') for _ in "12")
-    accessor = secured.get(f"/v1/acl/token/self?token={other}")["AccessorID"]
-    errors = {
-        secured.run("acl", "token", "delete", f"-token={weak}", f"-id={given}").stderr
-        for given in (other, accessor, UNKNOWN_ID)
-    }
-    assert len(errors) == 1
-    assert "403" in errors.pop()
-
-
-def test_a_deletion_by_the_secret_shows_the_accessor(secured):
-    token = secured.put("/v1/acl/token", {})
-    status, text = secured.request("DELETE", f"/v1/acl/token/{token['SecretID']}")
-    assert status == 500
-    assert token["AccessorID"] in text
-    assert token["SecretID"] not in text
 
 
 @pytest.mark.parametrize(

@@ -109,6 +109,6 @@ def test_a_local_token_of_a_secondary_is_not_reported_as_deleted(site):
     assert token["AccessorID"] in by_secret.err
     for given in (token["AccessorID"], token["SecretID"]):
         in_primary = site.run(f"acl token delete -accessor-id={given}")
-        assert (in_primary.status, in_primary.out) == (0, "")
-        assert "-datacenter" in in_primary.err
+        assert (in_primary.status, in_primary.out) == (1, "")
+        assert "Cannot find token" in in_primary.err
         assert given not in in_primary.err

@@ -142,6 +142,14 @@ def test_an_auth_method(http):
     body = {"Name": "sso", "Type": "jwt", "TokenLocality": "local", "Config": config}
     put(http, "acl/auth-method", Description=LINES, DisplayName=LINES, **body)
     assert save(http, "acls/auth-methods/sso", "acl/auth-method/sso").status_code == 303
+    # A second click deletes a binding rule that is already deleted.
+    rule = put(
+        http, "acl/binding-rule", AuthMethod="sso", BindType="role", BindName="a"
+    )
+    page = "/ui/dc1/acls/auth-methods/sso"
+    form = Fields(http.get(page).text).values | {"rule": rule["ID"]}
+    assert [http.post(page, data=form).status_code for _ in "12"] == [303, 303]
+    assert http.get("/v1/acl/binding-rules").json() == []
 
 
 def test_a_private_key_is_not_replaced_by_its_placeholder(http):

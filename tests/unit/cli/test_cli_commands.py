@@ -244,12 +244,6 @@ def test_a_missing_file_is_told(agent: Any, run: Any) -> None:
     )
 
 
-def test_deregistering_what_is_not_there_succeeds(agent: Any, run: Any) -> None:
-    status, out, err = run("services", "deregister", "-id=gone")
-    assert (status, out) == (0, "")
-    assert err.startswith("Warning: This agent has no service with that ID")
-
-
 def test_monitor_prints_lines_until_the_agent_ends(agent: Any, run: Any) -> None:
     agent.answer("GET /v1/agent/monitor?loglevel=debug&logjson=true", b"one\ntwo\n")
     status, out, err = run("monitor", "-log-level=debug", "-log-json")

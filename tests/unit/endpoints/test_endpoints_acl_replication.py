@@ -104,7 +104,8 @@ def test_a_method_deleted_here_takes_no_token_of_one_in_the_primary() -> None:
         await settled()
         await put(second, "a", mine.secret_id)
         deleted = ACLAuthMethodDeleteRequest(auth_method_name="m", token=ROOT)
-        await second.ask("ACL.AuthMethodDelete", deleted)
+        with pytest.raises(ConsulError, match="auth method does not exist"):
+            await second.ask("ACL.AuthMethodDelete", deleted)
         await put(second, "a", mine.secret_id)
         second.server.stop()
 

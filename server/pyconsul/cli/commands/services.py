@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, cast
 from pyconsul.cli.agent_client import AgentClient, Record
 from pyconsul.cli.base import command
 from pyconsul.cli.errors import CommandError
-from pyconsul.cli.output import line, warn
+from pyconsul.cli.output import line, without_secret
 from pyconsul_client.commandline import FILE, INT, PAIR, Flag, Flags
 from pyconsul_support.formats.host_port import PORT_MAX, partition_host_port
 
@@ -154,7 +154,8 @@ def _warn(text: str) -> None:
 
 @command(
     "Usage: pyconsul services deregister [options] [FILE...]\n\n"
-    "  Deregisters the services defined in the files, or the service given by -id.",
+    "  Deregisters the services defined in the files, or the service given by -id.\n"
+    "  If the agent lacks one of them, the exit status is 1.",
     Flag("id", "ID of the service."),
     server=True,
     namespaced=True,
@@ -170,24 +171,23 @@ def _deregister(flags: Flags) -> int:
         raise CommandError(
             "Service deregistration requires at least one argument or -id."
         )
-    service_ids = (
-        [identity] if identity else [s.id or s.name for s in _from_files(files)]
+    services = (
+        [(identity, "")]
+        if identity
+        else [(one.id or one.name, one.name) for one in _from_files(files)]
     )
-    client = AgentClient(flags)
-    # Without ACLs, the agent also returns status 200 for an unknown ID.
-    known = client.optional_record("/v1/agent/services")
-    for service_id in service_ids:
-        failing = f'Error deregistering service "{service_id}"'
+    client, status = AgentClient(flags), 0
+    for service_id, name in services:
         path = f"/v1/agent/service/deregister/{service_id}"
-        # A missing service is not an error, so that cleanup scripts are idempotent.
-        status = client.put(path, {}, failing=failing, absent_ok=True).status
-        if status != 404 and (known is None or service_id in known):
-            line(f"Deregistered service: {service_id}")
+        try:
+            client.put(path, {}, failing=f'Error deregistering service "{name}"')
+        except CommandError as error:
+            message = without_secret(error.message, identity)
+            if error.status != 404:
+                raise CommandError(message, error.advice) from None
+            # The files' other services must not stay registered.
+            CommandError(message, "Call the agent of the instance's node.").show()
+            status = 1
         else:
-            # The flag's value is not repeated, because it might be a secret.
-            what = "that ID" if identity else f'the ID "{service_id}"'
-            warn(
-                f"This agent has no service with {what} to deregister. Pass the ID, "
-                "not the name, and call the agent of the instance's node."
-            )
-    return 0
+            line(f"Deregistered service: {service_id}")
+    return status

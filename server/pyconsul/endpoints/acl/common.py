@@ -35,8 +35,10 @@ from pyconsul.types.acl import (
 from pyconsul.types.errors import (
     AclDisabledError,
     ConsulError,
+    MissingAclRecordError,
     PermissionDeniedError,
 )
+from pyconsul.types.messages import Reply
 
 RESERVED_ID_PREFIX = "00000000-0000-0000-0000-0000000000"
 """The ID prefix of built-in ACL records."""
@@ -347,6 +349,23 @@ def propose_deletion[R: msgspec.Struct](
 ) -> Future[object]:
     """Propose a Raft command that deletes the ACL records with these keys."""
     return server.log.propose(acl_delete_command(kind, keys, **flags))
+
+
+def delete_record[R: msgspec.Struct](
+    server: Context, kind: Schema[R], noun: str, key: str, reply: Reply, **flags: bool
+) -> Future[Reply]:
+    """Delete an ACL record and return ``reply``, or raise ``MissingAclRecordError``.
+
+    The state machine decides, because callers take that error for "already deleted",
+    and a new or deposed leader's own state can lack a record that exists.
+    """
+
+    def deleted(has_found: object) -> Reply:
+        if not has_found:
+            raise MissingAclRecordError(noun)
+        return reply
+
+    return then_shielded(propose_deletion(server, kind, key, **flags), deleted)
 
 
 def write_record[R: msgspec.Struct](

@@ -14,14 +14,13 @@ from pyconsul.endpoints.acl.common import (
     check_id,
     check_read,
     check_write,
+    delete_record,
     find_by_name,
-    propose_deletion,
     read_with_links,
     record_read,
     stub_of,
 )
 from pyconsul.endpoints.context import Context
-from pyconsul.lib.futures import then_shielded
 from pyconsul.state.memdb.schema import Schema
 from pyconsul.state.memdb.watch import Read
 from pyconsul.types.messages import Reply
@@ -88,14 +87,14 @@ class RecordEndpoints(msgspec.Struct, frozen=True):
         return self._as_read(server, [self._linked(server, item) for item in records])
 
     def delete(self, server: Context, args: Any, authz: Authorizer) -> Future[Reply]:
-        """Delete a record; an unknown key is ignored."""
+        """Delete a record; an unknown key is an error."""
         check_write(server, authz)
         key = self._key(args)
         flags = self.prepare_delete(server, key)
         stored = server.state.table(self.schema).find(key)
         value = (stored.name if stored else "") if self.has_unique_name else True
-        done = propose_deletion(server, self.schema, key, **flags)
-        return then_shielded(done, lambda _: Reply(value))
+        noun = self.kind.noun
+        return delete_record(server, self.schema, noun, key, Reply(value), **flags)
 
     def _key(self, args: Any) -> str:
         key: str = getattr(args, self.kind.key_field)

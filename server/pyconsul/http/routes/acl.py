@@ -199,7 +199,7 @@ def add_routes(routes: Routes) -> None:
     Example: /v1/acl/token/$ACCESSOR_ID/clone {"Description": "second deployment"}
 
     DELETE /v1/acl/token/{accessor_id}
-    Deletes a token. An unknown ID is not an error, but a token's secret ID is.
+    Deletes a token. An unknown ID gets status 404, and a token's secret ID gets 500.
     Shared: dc
     Example: /v1/acl/token/$ACCESSOR_ID
     """
@@ -260,7 +260,7 @@ def add_routes(routes: Routes) -> None:
 
     DELETE /v1/acl/policy/{id}
     Deletes a policy, even if tokens or roles still use it. The write always goes to the
-    primary datacenter.
+    primary datacenter. An unknown ID gets status 404.
     Example: /v1/acl/policy/$POLICY_ID
     """
     routes.add("acl/policies", GET=_POLICIES.read_all, acl=ACL_READ)
@@ -326,7 +326,7 @@ def add_routes(routes: Routes) -> None:
 
     DELETE /v1/acl/role/{id}
     Deletes a role, even if tokens still use it. The write always goes to the primary
-    datacenter.
+    datacenter. An unknown ID gets status 404.
     Example: /v1/acl/role/$ROLE_ID
     """
     routes.add("acl/roles", GET=_ROLES.read_all, acl=ACL_READ)

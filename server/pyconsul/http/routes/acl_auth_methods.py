@@ -124,7 +124,8 @@ def add_routes(routes: Routes) -> None:
         "Config": {"JWTValidationPubKeys": [$PUBLIC_KEY_JSON]}}
 
     DELETE /v1/acl/auth-method/{name}
-    Deletes an auth method with its binding rules and tokens.
+    Deletes an auth method with its binding rules and tokens. An unknown name gets
+    status 404.
     Shared: dc
     Example: /v1/acl/auth-method/$AUTH_METHOD
     """
@@ -167,7 +168,8 @@ def add_routes(routes: Routes) -> None:
         "role", "BindName": "deployer"}
 
     DELETE /v1/acl/binding-rule/{id}
-    Deletes a binding rule. Existing tokens keep the permissions that it granted.
+    Deletes a binding rule. Existing tokens keep the permissions that it granted. An
+    unknown ID gets status 404.
     Shared: dc
     Example: /v1/acl/binding-rule/$RULE_ID
     """

@@ -69,7 +69,7 @@ def delete_one(request: Request, method: str, args: Any) -> HandlerResult:
 
 
 def _missing_record(error: BaseException) -> Response | BaseException:
-    """Answer as Consul's agents do if a Consul leader has nothing to delete."""
+    """Respond with status 404 if the leader has found nothing to delete."""
     kind = missing_acl_record(error)
     return text_response(404, f"Cannot find {kind} to delete") if kind else error
 

@@ -17,7 +17,7 @@ from pyconsul.types.acl import (
     ACLTokenListStub,
     TokenCounts,
 )
-from pyconsul.types.errors import NotFoundError
+from pyconsul.types.errors import ConsulError, NotFoundError, missing_acl_record
 from pyconsul.ui.editors.acl_links import READ, WRITE, needs_acls
 from pyconsul.ui.editors.common import attempt_if_unchanged, fingerprint_of
 from pyconsul.ui.forms import Form
@@ -79,10 +79,13 @@ async def write_record(visit: PageRequest, kind: AclKind, record: object) -> Any
     return await visit.write(kind.rpc("Set"), rule=WRITE, **{kind.field: record})
 
 
-async def delete_record(visit: PageRequest, kind: AclKind, key: str) -> Any:
-    """Delete the record that has this ID or name."""
-    fields = {kind.key_field: key}
-    return await visit.write(kind.rpc("Delete"), rule=WRITE, **fields)
+async def delete_record(visit: PageRequest, kind: AclKind, key: str) -> None:
+    """Delete the record that has this ID or name, unless it is already deleted."""
+    try:
+        await visit.write(kind.rpc("Delete"), rule=WRITE, **{kind.key_field: key})
+    except ConsulError as error:
+        if not missing_acl_record(error):
+            raise
 
 
 def record_fingerprint(record: ACLPolicy | ACLRole | ACLToken | None) -> str:

@@ -12,8 +12,7 @@ from pyconsul.cli.agent_client import AgentClient, Record
 from pyconsul.cli.base import Command, command, wants_json
 from pyconsul.cli.commands.kv.put_delete import read_data
 from pyconsul.cli.errors import CommandError
-from pyconsul.cli.output import line, print_json, warn
-from pyconsul.types.errors import ACL_NOT_FOUND, NO_SUCH_TOKEN
+from pyconsul.cli.output import line, print_json, without_secret
 from pyconsul_client.commandline import BOOL, Flag, Flags
 from pyconsul_support.redaction import HIDDEN
 from pyconsul_support.system.text_file import decoded
@@ -135,47 +134,17 @@ class RecordType:
         return client.put(path, {}, body, failing=failing or prefix).record() or {}
 
     def delete(self, client: AgentClient, wanted: str) -> int:
-        """Delete the record with the ID ``wanted``, or warn that there is none.
-
-        An ID that no record is known to have might be a secret, so it is not repeated.
-        """
-        path, exists = f"{self.path}/{wanted}", self._exists(client, wanted)
+        """Delete the record with the ID ``wanted``; fail if there is none."""
         try:
-            client.delete(path, {}, failing=f'Error deleting {self.noun} "{wanted}"')
+            failing = f'Error deleting {self.noun} "{wanted}"'
+            client.delete(f"{self.path}/{wanted}", {}, failing=failing)
         except CommandError as error:
-            if exists or len(wanted) != ID_LENGTH:
-                raise
-            text = error.message.replace(wanted, HIDDEN)
-            raise CommandError(text, error.advice) from None
-        if exists is False:  # The status stays 0, so that a cleanup can be repeated.
-            key = self.key.replace("Name", "name")
-            warn(
-                f"Nothing was deleted, because the datacenter has no {self.noun} with "
-                f"that {key}. Check the {key} and -datacenter."
-            )
-        else:
-            line(f'{self.noun.capitalize()} "{wanted}" deleted successfully')
+            advice, key = error.advice, self.key.replace("Name", "name")
+            if error.status == 404:
+                advice = f"Check the {key} and -datacenter."
+            raise CommandError(without_secret(error.message, wanted), advice) from None
+        line(f'{self.noun.capitalize()} "{wanted}" deleted successfully')
         return 0
-
-    def _exists(self, client: AgentClient, wanted: str, dc: str = "") -> bool | None:
-        """Return whether a deletion would find the record, or ``None`` if unknown."""
-        query = {"consistent": ""} | ({"dc": dc} if dc else {})
-        missing = NO_SUCH_TOKEN if self.kind is kinds.TOKEN else ACL_NOT_FOUND
-        # A deletion ignores the case of an ID or name, but a read does not.
-        spellings = [wanted, wanted.lower(), wanted.upper()]
-        if self.kind.is_keyed_by_name:
-            names = (r.get("Name") for r in client.optional_records(self.list_path, {}))
-            spellings += [n for n in map(str, names) if n.lower() == wanted.lower()]
-        for spelling in dict.fromkeys(spellings):
-            response = client.optional_get(f"{self.path}/{spelling}", query)
-            if response.status == 200 or missing.encode() not in response.body:
-                return response.status == 200 or None
-        if dc or self.kind in (kinds.AUTH_METHOD, kinds.BINDING_RULE):
-            return False
-        # A secondary forwards the deletion, and its own copy can lag behind.
-        replication = client.optional_record("/v1/acl/replication") or {}
-        primary = str(replication.get("SourceDatacenter") or "")
-        return self._exists(client, wanted, primary) if primary else False
 
     def read_command(
         self,

@@ -47,12 +47,11 @@ class _Checks:
 
     def _require_write(self, authz: Authorizer, check_id: str) -> None:
         """Require write permission on a check's service, or its node if it has none."""
-        if self._agent.has_check(check_id):
-            writes = self._agent.record_writes(authz)
-            # Consul names the check's service even if the token cannot read it.
-            require_write(writes.check(self._agent.node_name, check_id), authz)
-        elif self._agent.acl_enabled:
+        if not self._agent.has_check(check_id):
             raise UnknownCheckError(check_id)
+        writes = self._agent.record_writes(authz)
+        # Consul names the check's service even if the token cannot read it.
+        require_write(writes.check(self._agent.node_name, check_id), authz)
 
     def listed(self, request: Request, authz: Authorizer) -> HandlerResult:
         """Return the local checks that the token can read, keyed by check ID."""
@@ -91,8 +90,6 @@ class _Checks:
     def deregister(self, request: Request, authz: Authorizer) -> HandlerResult:
         """Remove a check."""
         check_edition(request)
-        if not request.argument:
-            raise UnknownCheckError("")
         self._require_write(authz, request.argument)
         return empty_response_after(
             self._agent.deregister_check(request.argument, token_of(request))
@@ -157,7 +154,7 @@ def add_routes(routes: Routes, agent: AgentApi) -> None:
     )
     """
     PUT /v1/agent/check/deregister/{check_id}
-    Removes a check from this agent.
+    Removes a check from this agent. An unknown ID gets status 404.
     Example: /v1/agent/check/deregister/$CHECK_ID
     """
     routes.add(

@@ -255,18 +255,15 @@ class _Services:
         return once_authorized(self._agent, request, authz, needs, register)
 
     def _require_write(self, service_id: str, authz: Authorizer) -> None:
-        if self._agent.service(service_id) is not None:
-            writes = self._agent.record_writes(authz)
-            allowed = writes.service(self._agent.node_name, service_id)
-            require_write(allowed, authz, requested=(service_id,))
-        elif self._agent.acl_enabled:
+        if self._agent.service(service_id) is None:
             raise UnknownServiceError(service_id)
+        writes = self._agent.record_writes(authz)
+        allowed = writes.service(self._agent.node_name, service_id)
+        require_write(allowed, authz, requested=(service_id,))
 
     def deregister(self, request: Request, authz: Authorizer) -> HandlerResult:
         """Remove a service."""
         check_edition(request)
-        if not request.argument:
-            raise UnknownServiceError("")
         self._require_write(request.argument, authz)
         return empty_response_after(
             self._agent.deregister_service(request.argument, token_of(request))
@@ -437,7 +434,8 @@ def add_routes(routes: Routes, agent: AgentApi) -> None:
     )
     """
     PUT /v1/agent/service/deregister/{service_id}
-    Removes a service and its checks from this agent.
+    Removes a service from this agent, with its checks and its `SidecarService`. An
+    unknown ID gets status 404.
     Example: /v1/agent/service/deregister/$SERVICE_ID
     """
     routes.add(
