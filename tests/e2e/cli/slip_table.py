@@ -119,8 +119,7 @@ CHANGING = {
     "acl token update": Use(
         "-accessor-id=<{token}> -append-service-identity=api",
         slips=(
-            "-id={token} -description=new",
-            "-id={token} -description=",
+            "-accessor-id={token} -description=",
             "-accessor-id={token} -policy-name=",
             "-accessor-id={token} -policy-name=missing",
             "-accessor-id={token} -role-id=",
@@ -270,6 +269,7 @@ VALID = {
     "acl auth-method update -name=ci -description=": [],
     "acl binding-rule update -id={rule} -description=": [],
     "acl role update -id={role} -description=": [],
+    "acl token update -accessor-id={token} -description=": [],
     "exec -wait=500ms -node= true": [],
     "maint -enable -service=": ["agent/checks"],
     # The empty string is a value.

@@ -29,26 +29,22 @@ def test_a_secret_cannot_become_an_accessor(secured):
 
 
 @pytest.mark.parametrize(
-    ("flags", "policies", "roles", "removed"),
+    ("flags", "policies"),
     [
-        ("-policy-name=b -description=new", ["b"], [], "roles"),
-        ("", [], [], "policies and roles"),
-        ("-policy-name=b -role-name=r", ["b"], ["r"], ""),
-        ("-policy-name=b -merge-policies", ["a", "b"], ["r"], ""),
-        ("-policy-name=b -merge-policies=false", ["b"], [], "roles"),
+        ("-description=new", ["a"]),
+        ("-policy-name=b", ["b"]),
+        ("-policy-name=b -merge-policies", ["a", "b"]),
+        ("-policy-name=b -merge-policies=false -merge-roles=false", ["b"]),
     ],
 )
-def test_the_old_id_flag_names_what_it_removes(
-    secured, flags, policies, roles, removed
-):
+def test_the_old_id_flag_keeps_unmentioned_links(secured, flags, policies):
     links = {"Policies": [{"Name": "a"}], "Roles": [{"Name": "r"}]}
     accessor = secured.put("/v1/acl/token", links)["AccessorID"]
     done = secured.run("acl", "token", "update", f"-id={accessor}", *flags.split())
-    assert done.returncode == 0
+    assert (done.returncode, done.stderr) == (0, "")
     token = secured.get(f"/v1/acl/token/{accessor}")
-    assert sorted(link["Name"] for link in token.get("Policies") or ()) == policies
-    assert [link["Name"] for link in token.get("Roles") or ()] == roles
-    assert f"token's {removed}." in done.stderr if removed else not done.stderr
+    assert sorted(link["Name"] for link in token["Policies"]) == policies
+    assert [link["Name"] for link in token["Roles"]] == ["r"]
 
 
 def test_no_merge_clears_the_rules_and_an_empty_policy_stays_valid(secured):

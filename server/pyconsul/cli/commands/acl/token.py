@@ -9,7 +9,7 @@ from typing import cast
 
 from pyconsul.cli.agent_client import AgentClient, Record
 from pyconsul.cli.errors import CommandError
-from pyconsul.cli.output import line, warn
+from pyconsul.cli.output import line
 from pyconsul_client.commandline import BOOL, DURATION, Flag, Flags
 
 from . import templated
@@ -35,7 +35,6 @@ from .common import (
 _WIDTH = 18
 _USE_ACCESSOR_ID = "Use the -accessor-id parameter to specify token by Accessor ID"
 _ANONYMOUS = "00000000-0000-0000-0000-000000000002"
-_LINKS = ("Policies", "Roles", "ServiceIdentities", "NodeIdentities")
 _ID = (
     Flag("accessor-id", "AccessorID of the token, or a unique prefix of it."),
     Flag("id", "Older name of -accessor-id."),
@@ -148,10 +147,8 @@ def _create(flags: Flags) -> int:
 @acl_command(
     "Usage: pyconsul acl token update [options] -accessor-id ID\n\n"
     "  Replaces a token's policies, roles or identities, or adds to them with the\n"
-    "  -append-* flags. With -accessor-id, the token keeps each list (policies,\n"
-    "  roles or identities) for which you pass no flag. With the older -id flag,\n"
-    "  those lists are cleared with a warning, unless you pass an -append-*,\n"
-    "  -merge-* or -replace-* flag.\n\n"
+    "  -append-* flags. The token keeps each list (policies, roles or identities)\n"
+    "  for which you pass no flag.\n\n"
     "      $ pyconsul acl token update -accessor-id=abcd -append-policy-name=shop",
     *_ID,
     Flag("description", "Description of the token."),
@@ -181,35 +178,16 @@ def _update(flags: Flags) -> int:
         token["Rules"] = ""
     if flags.text("description"):
         token["Description"] = flags.text("description")
-    cleared = _update_links(client, flags, token)
-    if cleared and "description" in flags.given and not any(map(token.get, _LINKS)):
-        raise CommandError(
-            f"Nothing was changed, because -id would remove the token's {cleared}. Use "
-            "-accessor-id to keep them, or omit -description to remove them."
-        )
+    _update_links(client, flags, token)
     policies = templated.updated_policies(flags, token.get("TemplatedPolicies"))
     if policies:
         token["TemplatedPolicies"] = policies
     failing = f"Failed to update token {accessor_id}"
-    updated = TOKEN.write(client, token, accessor_id, failing)
-    if cleared:
-        warn(f"-id has removed the token's {cleared}. -accessor-id would keep them.")
-    return show(flags, updated, pretty)
+    return show(flags, TOKEN.write(client, token, accessor_id, failing), pretty)
 
 
-def _update_links(client: AgentClient, flags: Flags, token: Record) -> str:
-    """Apply the flags for policies, roles and identities to the record ``token``.
-
-    Return the names of the lists that were cleared because no flag mentions them.
-    """
-    # Consul 1.10 clears the lists that no flag mentions, and Consul 1.15 keeps them. A
-    # command with a flag of the later version was written for the later behavior.
-    keeps = any(
-        name.startswith(("accessor", "append", "replace"))
-        or (name.startswith("merge") and flags.switch(name))
-        for name in flags.given
-    )
-    cleared: list[str] = []
+def _update_links(client: AgentClient, flags: Flags, token: Record) -> None:
+    """Apply the flags for policies, roles and identities to the record ``token``."""
     parsers: dict[tuple[str, str], Callable[[str], list[Record]]] = {
         ("Policies", "policies"): partial(links, client, flags, POLICY),
         ("Roles", "roles"): partial(links, client, flags, ROLE),
@@ -223,13 +201,10 @@ def _update_links(client: AgentClient, flags: Flags, token: Record) -> str:
                 f"Cannot both replace the token's {what.replace('-', ' ')} and append "
                 "to them: use only the -append- flags, or none of them"
             )
-        if flags.switch(f"merge-{what}") or (keeps and not given):
+        if flags.switch(f"merge-{what}") or not given:
             token[name] = merge_links(token.get(name), given + appended)
         else:
-            if token.get(name) and not given:
-                cleared.append(what.replace("-", " "))
             token[name] = given
-    return " and ".join(cleared)
 
 
 def _given_id(flags: Flags) -> str:
