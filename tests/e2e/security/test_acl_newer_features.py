@@ -268,7 +268,13 @@ def test_tokens_can_be_listed_by_service(agent):
     )
     found = agent.request("GET", "/v1/acl/tokens?servicename=cart")
     assert {one["AccessorID"] for one in found} == {one["AccessorID"] for one in wanted}
-    assert agent.request("GET", "/v1/acl/tokens?servicename=cart&authmethod=a") == []
+    # An empty list would say that no token has the policy with that name.
+    for query, error in (
+        ("policy=shop", "UUID"),
+        ("servicename=a&role=b", "only filter"),
+    ):
+        with pytest.raises(ApiError, match=error):
+            agent.request("GET", f"/v1/acl/tokens?{query}")
 
 
 def test_an_expanded_token_has_all_its_policies(agent, cluster):
