@@ -126,7 +126,7 @@ def test_the_root_of_certificates_goes_on_signing_in_the_other(
 def test_consul_restores_a_snapshot_with_virtual_ips(agents, tmp_path):
     file = str(tmp_path / "state.snap")
     first = agents("-dev", node="first")
-    native = {"Service": "web", "Connect": {"Native": True}}
+    native = {"Service": "web", "Port": 1, "Connect": {"Native": True}}
     first.put("/v1/catalog/register", NODE | {"Service": native})
     first.eventually("/v1/catalog/connect/web", lambda found: "240.0.0.1" in str(found))
     assert first.run("snapshot", "save", file).returncode == 0

@@ -57,6 +57,18 @@ def proxy_problems(
     return problems
 
 
+def native_problems(service: ServiceFields, *, native: bool) -> list[str]:
+    """Return the validation errors of a Connect-native service.
+
+    The RPC endpoint does not apply them, because agents must still sync the services
+    that they have stored.
+    """
+    listens = service.port or service.ports or service.socket_path
+    if native and not service.kind and not listens:
+        return ["Port or SocketPath must be set for a Connect native service."]
+    return []
+
+
 def _connect_proxy_problems(
     proxy: ProxyConfig, listens: bool, native: bool, repeats: bool
 ) -> list[str]:

@@ -46,7 +46,7 @@ def seeded(tmp_path_factory):
         north.wait_for("/v1/connect/ca/roots", lambda ca: ca["Roots"], seconds=60)
         check = {"Name": "up", "ServiceID": "far", "Status": "passing"}
         for service in (
-            {"Service": "far", "Connect": {"Native": True}},
+            {"Service": "far", "Port": 1, "Connect": {"Native": True}},
             {"Service": "gate", "Kind": "mesh-gateway", "Port": 1},
         ):
             body = {"Node": "far-node", "Address": "127.0.0.9", "Service": service}

@@ -20,7 +20,7 @@ def agent():
     with run_agent(token="root", settings={"connect": {"enabled": True}}) as running:
         for one in ("i1", "web2-sidecar-proxy"):
             check = {"CheckID": f"{one}-check", "TTL": "1h"}
-            service = {"ID": one, "Name": "payroll", "Check": check}
+            service = {"ID": one, "Name": "payroll", "Port": 1, "Check": check}
             running.request("PUT", REGISTER, service | {"Connect": {"Native": True}})
         yield running
 

@@ -34,6 +34,7 @@ from pyconsul.types.records import (
 from pyconsul.types.service_validation import (
     BOTH_PORT_AND_PORTS,
     named_ports_problem,
+    native_problems,
     port_problem,
     proxy_problems,
     weights_problem,
@@ -192,12 +193,13 @@ def validate_check(check: CheckDefinition, prefix: str = "Invalid check") -> Non
 def _problems(definition: ServiceDefinition, *, repeats: bool = False) -> list[str]:
     connect = definition.connect
     sidecar = connect and connect.sidecar_service
-    problems = proxy_problems(
+    native = connect is not None and connect.native
+    problems = native_problems(definition, native=native) + proxy_problems(
         definition.kind,
         definition.proxy_config,
         port=definition.port,
         socket_path=definition.socket_path,
-        native=connect is not None and connect.native,
+        native=native,
         has_sidecar=sidecar is not None,
         repeats=repeats,
     )

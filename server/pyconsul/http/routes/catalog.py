@@ -35,7 +35,7 @@ from pyconsul.http.reads import (
     value_builder,
 )
 from pyconsul.http.routing import HandlerResult, Request, Response, Routes, token_of
-from pyconsul.types.errors import BadRequestError
+from pyconsul.types.errors import BadRequestError, ConsulError, multi_error
 from pyconsul.types.messages import (
     DCSpecificRequest,
     DeregisterRequest,
@@ -46,7 +46,7 @@ from pyconsul.types.messages import (
     ServiceSpecificRequest,
 )
 from pyconsul.types.records import Node, NodeService, NodeServices, ServiceInstance
-from pyconsul.types.service_validation import port_problem
+from pyconsul.types.service_validation import native_problems, port_problem
 from pyconsul.types.tagged_addresses import wan_instance, wan_node, wan_node_services
 
 _MERGE = "merge-central-config"
@@ -170,6 +170,9 @@ def register(request: Request) -> HandlerResult:
     args = build(fields, RegisterRequest)
     if args.service is not None:
         validate_ports(args.service)
+        native = bool((args.service.connect or {}).get("Native"))
+        if problems := native_problems(args.service, native=native):
+            raise ConsulError(multi_error(problems))
     return _write(request, "Catalog.Register", args)
 
 
