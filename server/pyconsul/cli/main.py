@@ -59,7 +59,6 @@ _MODULES = {
         "acl bootstrap": "Creates the bootstrap (management) token",
         "acl explain": "Explains why a token has or lacks a permission",
         "acl set-agent-token": "Sets one of the agent's ACL tokens",
-        "acl translate-rules": "Translates legacy ACL rules to the current syntax",
     },
     ".commands.acl.policy": {
         "acl policy create": "Creates a policy",

@@ -9,7 +9,7 @@ from pyconsul_client.commandline import SERVER_FLAGS
 READING = {
     *(name for name in COMMANDS if name.split()[-1] in ("list", "read")),
     *"""\
-acl advice check, acl explain, acl templated-policy preview, acl translate-rules,
+acl advice check, acl explain, acl templated-policy preview,
 catalog datacenters, catalog nodes, catalog services, changes, completion show,
 connect ca get-config, debug, doctor, health, info, intention advice, intention check,
 intention get, intention match, kv diff, kv export, kv get, members, migrate check,

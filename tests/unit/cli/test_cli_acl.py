@@ -161,8 +161,6 @@ def test_a_token_of_old_gets_policies(agent: Any, run: Any) -> None:
     assert run("acl", "token", "update", *words)[0] == 0
     assert sent(agent)["Rules"] == ""
     text = 'key_prefix "a" {\n  policy = "read"\n}'
-    for words in ("-token-accessor", T[:4]), ("-token-secret", SECRET):
-        assert run("acl", "translate-rules", *words) == (0, f"{text}\n", "")
     agent.answer("PUT /v1/acl/policy", POLICY)
     agent.answer(f"GET /v1/acl/policy/{P}", POLICY)
     agent.answer(f"PUT /v1/acl/policy/{P}", POLICY)
@@ -199,11 +197,6 @@ def test_tokens_of_others_show_their_meta(agent: Any, run: Any) -> None:
         ("set-agent-token", "Error! Missing TYPE and TOKEN arguments"),
         ("set-agent-token agent", "Error! Missing TOKEN argument"),
         ("set-agent-token agent b c", "Error! Too many arguments: expected 2 got 3"),
-        ("translate-rules", "Error! Missing TRANSLATE argument"),
-        (
-            "translate-rules @/absent",
-            "Error! Failed to read file: open /absent: no such file or directory",
-        ),
         (
             "policy create -name=q -rules=@/absent",
             "Error loading rules: Failed to read file: open /absent: "

@@ -80,7 +80,6 @@ UNRECORDED = {
     "acl templated-policy read",
     "acl token list",
     "external-checks",
-    "acl translate-rules",
     "connect proxy",
     "connect redirect-traffic",
     "kv diff",

@@ -17,7 +17,6 @@ ONE_ANSWER = {
     "acl role delete",
     "acl set-agent-token",
     "acl token delete",
-    "acl translate-rules",
     "agent",
     "completion install",
     "completion show",

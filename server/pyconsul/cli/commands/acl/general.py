@@ -1,4 +1,4 @@
-"""``pyconsul acl``: bootstrap, set-agent-token, explain and translate-rules."""
+"""``pyconsul acl``: bootstrap, set-agent-token and explain."""
 
 from __future__ import annotations
 
@@ -9,10 +9,9 @@ from pyconsul.cli.agent_client import AgentClient
 from pyconsul.cli.base import command, wants_json
 from pyconsul.cli.errors import CommandError
 from pyconsul.cli.output import line, print_json
-from pyconsul_client.commandline import BOOL, Flag, Flags, words
+from pyconsul_client.commandline import Flags, words
 
 from .common import META, argument, show
-from .policy import legacy_token_rules, translate_legacy_rules
 from .token import pretty
 
 _TYPES = {
@@ -83,29 +82,6 @@ def _set_agent_token(flags: Flags) -> int:
     path = f"/v1/agent/token/{_TYPES[kind]}"
     AgentClient(flags).put(path, {}, body, failing=failing)
     line(f'ACL token "{kind}" set successfully')
-    return 0
-
-
-@command(
-    "Usage: pyconsul acl translate-rules [options] TRANSLATE\n\n"
-    "  Translates legacy ACL rules (before Consul 1.4) to the current syntax.\n"
-    "  TRANSLATE is the rules as a string, @FILE, or - for standard input.",
-    Flag(
-        "token-accessor",
-        "Treat TRANSLATE as the AccessorID of a legacy token.",
-        BOOL,
-    ),
-    Flag("token-secret", "Treat TRANSLATE as the SecretID of a legacy token.", BOOL),
-    server=True,
-)
-def _translate_rules(flags: Flags) -> int:
-    (given,) = _operands(flags, "TRANSLATE")
-    text = argument(given, "Error! ")
-    by_secret = flags.switch("token-secret")
-    if by_secret or flags.switch("token-accessor"):
-        text = legacy_token_rules(AgentClient(flags), text.strip(), by_secret)
-    for rule in translate_legacy_rules(text).split("\n"):
-        line(rule)
     return 0
 
 

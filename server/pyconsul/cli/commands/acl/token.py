@@ -75,7 +75,7 @@ def _fields(token: Record, with_meta: bool, *, listed: bool = False) -> None:
     field("Description", token.get("Description"), _WIDTH)
     field("Local", token.get("Local", False), _WIDTH)
     if token.get("AuthMethod"):
-        field("Auth Method", token["AuthMethod"], _WIDTH)
+        field("Auth Method", f"{token['AuthMethod']} (Namespace: )", _WIDTH)
     field("Create Time", _time(token.get("CreateTime")), _WIDTH)
     if token.get("ExpirationTime"):
         field("Expiration Time", _time(token["ExpirationTime"]), _WIDTH)
