@@ -10,18 +10,11 @@ from differential.watches import RECORDINGS, WatchedCluster, generate
 from running_agent import RunningAgent
 from scale import scaled
 
-# docs/reference/differences.md lists these fields of checks.
-ABSENT_FIELDS = {"ExposedPort", "UDP", "OSService", "TCPUseTLS"}
 FILES = sorted(RECORDINGS.glob("*.jsonl"))
 
 
 def load(file):
-    def known(fields):
-        return {name: fields[name] for name in fields if name not in ABSENT_FIELDS}
-
-    return [
-        json.loads(line, object_hook=known) for line in file.read_text().splitlines()
-    ]
+    return [json.loads(line) for line in file.read_text().splitlines()]
 
 
 def sort_events(recording):

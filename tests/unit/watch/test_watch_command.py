@@ -216,7 +216,7 @@ def test_shapes_are_the_go_apis():
     assert made["Service"]["Connect"] == {}
     assert "TaggedAddresses" not in made["Service"]
     assert made["Checks"][0]["Definition"]["Interval"] == "0s"
-    assert "ExposedPort" not in made["Checks"][0]
+    assert made["Checks"][0]["ExposedPort"] == 0
     assert dumps({"a": "<&"}) == '{"a":"\\u003c\\u0026"}'
     with pytest.raises(ValueError, match="not a list"):
         shape("nodes", {"a": 1})

@@ -2,7 +2,7 @@
 
 That JSON is the encoding of the structs in Consul's Go SDK: fields have a fixed order,
 missing fields get zero values, and some empty fields are omitted. The format was
-observed with Consul 1.10.11.
+observed with Consul 2.1.1.
 """
 
 from __future__ import annotations
@@ -64,7 +64,10 @@ _DEFINITION = {
     "TLSServerName": "",
     "TLSSkipVerify": False,
     "TCP": "",
+    "TCPUseTLS": False,
+    "UDP": "",
     "GRPC": "",
+    "OSService": "",
     "GRPCUseTLS": False,
 }
 _CHECK_HEAD = {
@@ -191,6 +194,7 @@ def _service(service: dict[str, Json]) -> Json:
 def _check(check: Json) -> Json:
     members = _object(check)
     shaped = _pick(members, _CHECK_HEAD) | _if_set(members, "PeerName")
+    shaped["ExposedPort"] = members.get("ExposedPort", 0)
     shaped["Definition"] = _pick(members.get("Definition"), _DEFINITION)
     shaped["CreateIndex"] = members.get("CreateIndex", 0)
     shaped["ModifyIndex"] = members.get("ModifyIndex", 0)
