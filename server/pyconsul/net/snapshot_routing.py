@@ -26,7 +26,12 @@ from pyconsul.net.rpc.client_snapshots import STALE_RESTORE, require_server
 from pyconsul.net.rpc.snapshots import CHUNK_BYTES, FileSnapshot, SnapshotClient
 from pyconsul.raft.messages import Configuration
 from pyconsul.state.features import all_features, features_in_snapshot
-from pyconsul.state.snapshot import with_restore_id, without_skipped_records
+from pyconsul.state.identity import UndonePeriod
+from pyconsul.state.snapshot import (
+    with_restore_id,
+    with_undone_period,
+    without_skipped_records,
+)
 from pyconsul.state.snapshot_archive import (
     ArchiveError,
     SnapshotMeta,
@@ -91,12 +96,18 @@ class ServerSnapshots:
         if not stale:
             await self._driver.verify_leader()
         meta, snapshot = self._driver.applied_state()
+        # KV history knows the values up to this time after a restore.
+        taken_ms = self._server.clock.now_ns() // _MS - self._driver.staleness_ms()
         archive = temporary(self._directory)
         try:
             with scratch(self._directory) as state:
                 await write_slices(state.write, snapshot)
                 head = _archive_meta(
-                    meta.index, meta.term, meta.configuration, meta.configuration_index
+                    meta.index,
+                    meta.term,
+                    meta.configuration,
+                    meta.configuration_index,
+                    taken_ms,
                 )
                 await asyncio.to_thread(write_archive_file, head, state, archive)
             return FileSnapshot(self._reply(meta.index), archive)
@@ -171,9 +182,8 @@ class ServerSnapshots:
             _log.info("restoring a snapshot: index=%d size=%d", meta.index, meta.size)
             secrets = self._token_secrets()
             async with self._server.restoring():
-                # As a part of the snapshot, the ID changes atomically with the data.
-                index = max(self._driver.last_log_index, meta.index) + 1
-                chunks = with_restore_id(_pieces(state), str(uuid.uuid4()), index)
+                offset = self._server.clock.now_ns() - time.monotonic_ns()
+                chunks = self._with_restore_records(state, meta, offset)
                 if report.has_skipped_records:
                     chunks = without_skipped_records(chunks)
                 await self._driver.user_restore(chunks, meta.index)
@@ -186,6 +196,20 @@ class ServerSnapshots:
                     lost,
                 )
         return self._reply(self._driver.last_log_index)
+
+    def _with_restore_records(
+        self, state: BinaryIO, meta: SnapshotMeta, clock_offset: int
+    ) -> Iterator[bytes]:
+        """Yield the state with its restore ID and undone period, to change atomically.
+
+        Raft starts this generator in a thread once it accepts no more writes, so the
+        period includes the last of them.
+        """
+        index = max(self._driver.last_log_index, meta.index) + 1
+        now = time.monotonic_ns() + clock_offset
+        chunks = with_restore_id(_pieces(state), str(uuid.uuid4()), index)
+        period = UndonePeriod(meta.index, meta.taken_at, now, index)
+        yield from with_undone_period(chunks, period)
 
     def _admit(self, report: SnapshotReport) -> None:
         """Raise ``ConsulError`` if this cluster cannot restore a snapshot.
@@ -269,7 +293,11 @@ class ServerSnapshots:
 
 
 def _archive_meta(
-    index: int, term: int, configuration: Configuration, configuration_index: int
+    index: int,
+    term: int,
+    configuration: Configuration,
+    configuration_index: int,
+    taken_ms: int,
 ) -> SnapshotMeta:
     servers = [
         {"Suffrage": int(server.suffrage), "ID": server.id, "Address": server.address}
@@ -277,7 +305,7 @@ def _archive_meta(
     ]
     peers = pack([server.address for server in configuration.servers])
     return SnapshotMeta(
-        id=f"{term}-{index}-{time.time_ns() // _MS}",
+        id=f"{term}-{index}-{taken_ms}",
         index=index,
         term=term,
         peers=encode_peers(peers),

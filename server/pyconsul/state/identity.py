@@ -7,6 +7,9 @@ pyconsul releases keep in their own snapshots. Of several values, the newest app
 
 from __future__ import annotations
 
+import re
+from typing import NamedTuple
+
 from pyconsul.state import commands
 from pyconsul.state.rules import session_checks
 from pyconsul.types.gomsgpack import Plain
@@ -18,6 +21,34 @@ STARTED_EMPTY = "pyconsul-started-empty"
 PRIMARY = "pyconsul-primary"
 """``NAME/ID`` of the primary datacenter from which this datacenter last replicated."""
 KEYS = (DATACENTER_ID, RESTORE_ID, STARTED_EMPTY, PRIMARY, session_checks.KEY)
+_UNDONE = "pyconsul-undone"
+_UNDONE_NAME = re.compile(_UNDONE + "=" + "/".join(["([0-9]{1,20})"] * 3))
+
+
+class UndonePeriod(NamedTuple):
+    """The time between a snapshot and its restore, whose writes are lost.
+
+    Times are in Unix nanoseconds. Each restore adds an index record, which every
+    release keeps as an ordinary index.
+    """
+
+    snapshot_index: int
+    snapshot_time: int
+    """0 if the archive does not have it."""
+    restore_time: int
+    restore_index: int
+
+    def to_index_record(self) -> Plain:
+        """Return the record that a restore appends to the snapshot."""
+        value = f"{self.snapshot_index}/{self.snapshot_time}/{self.restore_time}"
+        return to_index_record(_UNDONE, value, self.restore_index)
+
+    @classmethod
+    def from_index_record(cls, name: str, index: int) -> UndonePeriod | None:
+        """Return the period in an index record, or ``None`` for another index."""
+        if match := _UNDONE_NAME.fullmatch(name):
+            return cls(int(match[1]), int(match[2]), int(match[3]), index)
+        return None
 
 
 def set_command(key: str, value: str) -> bytes:

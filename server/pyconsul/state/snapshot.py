@@ -220,6 +220,14 @@ def with_restore_id(
     yield _identity_record(identity.RESTORE_ID, restore_id, index)
 
 
+def with_undone_period(
+    chunks: Iterable[bytes], period: identity.UndonePeriod
+) -> Iterator[bytes]:
+    """Add the period that a restore undoes to those that a ``state.bin`` has."""
+    yield from chunks
+    yield _record(INDEX, period.to_index_record())
+
+
 def without_skipped_records(chunks: Iterable[bytes]) -> Iterator[bytes]:
     """Remove the records of ``SKIPPED_TYPES``, which older servers cannot read."""
     header, _, records = split_state(chunks)
@@ -377,6 +385,8 @@ class _Loader:
         if entry := identity.from_index_record(name, value):
             self._identity_entry(entry)
             return
+        if period := identity.UndonePeriod.from_index_record(name, value):
+            self._tables.kv.history.undone.append(period)
         if name.startswith(SERVICE):
             name = name.lower()
         self._written[name] = value

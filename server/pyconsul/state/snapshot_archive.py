@@ -12,6 +12,7 @@ import base64
 import gzip
 import hashlib
 import io
+import re
 import tarfile
 import zlib
 from typing import Any, BinaryIO, NoReturn, cast
@@ -62,6 +63,12 @@ class SnapshotMeta(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     )
     configuration_index: int = 0
     size: int = 0
+
+    @property
+    def taken_at(self) -> int:
+        """The Unix nanoseconds in an ID of the form ``TERM-INDEX-MILLIS``, or 0."""
+        match = re.fullmatch(r"[0-9]+-[0-9]+-([0-9]{1,13})", self.id)
+        return int(match[1]) * 10**6 if match else 0
 
 
 def encode_peers(peers: bytes) -> str:

@@ -12,6 +12,7 @@ from math import inf
 from typing import NamedTuple
 
 from pyconsul.lib.cluster_clock import ClusterClock
+from pyconsul.state.identity import UndonePeriod
 from pyconsul.state.tables.kv_dates import JUMPS_MAX, ClockJump, Dating
 from pyconsul.types.errors import BadRequestError
 from pyconsul.types.gotime import time_text
@@ -83,6 +84,20 @@ def cuts_of_query(
     if abs(error_at_start := skew - measured) > CLOCK_TOLERANCE:
         cuts += _counted_back(now - query.ago - error_at_start, jumps)
     return cuts
+
+
+def check_not_undone(cuts: Sequence[Cut], periods: Sequence[UndonePeriod]) -> None:
+    """Raise ``BadRequestError`` if a restore has undone a meaning of a point."""
+    for period in periods:
+        first = Stamp(index=period.snapshot_index + 1, time=period.snapshot_time + 1)
+        restore = Stamp(index=period.restore_index, time=period.restore_time)
+        if any(cut.precedes(restore) and not cut.precedes(first) for cut in cuts):
+            raise BadRequestError(
+                f"A restore at index {restore.index} ({time_text(restore.time)}) undid "
+                f"the writes after index {period.snapshot_index} "
+                f"({time_text(period.snapshot_time)}), so the values of that period "
+                "are unknown; choose a point before or after it"
+            )
 
 
 def _counted_back(time: int, jumps: Sequence[ClockJump]) -> list[Cut]:

@@ -15,6 +15,7 @@ from pyconsul.endpoints.kv.points import (
     Cut,
     ambiguous,
     ambiguous_query,
+    check_not_undone,
     cuts_of,
     cuts_of_query,
 )
@@ -74,6 +75,7 @@ class HistoryView:
         now: int,
     ) -> None:
         self._dating, self._now = dating, now
+        self._undone = state.kv_history.undone
         name = to_byte_key(key)
         self._recurse, self._may_read, self._since = recurse, may_read, history.since
         self._name = name
@@ -129,8 +131,9 @@ class HistoryView:
     # -- values at a point
 
     def check_point(self, point: Point) -> None:
-        """Raise ``BadRequestError`` if a prefix's history does not reach a point."""
+        """Raise ``BadRequestError`` if the history does not cover a point."""
         cuts = self._cuts(point)
+        check_not_undone(cuts, self._undone)
         if self._recurse:
             self._check_start(cuts)
 
@@ -145,6 +148,7 @@ class HistoryView:
     def locate(self, query: PointQuery, clock: ClusterClock) -> SlicedWork[Point]:
         """Return the time of a query, and the index of the last change up to it."""
         cuts = cuts_of_query(query, self._dating, clock, self._now)
+        check_not_undone(cuts, self._undone)
         self._check_start(cuts)
         indexes = [0] * len(cuts)
 

@@ -8,6 +8,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from pyconsul.state.identity import UndonePeriod
 from pyconsul.state.memdb.journal import Journal
 from pyconsul.state.memdb.key_encoding import to_byte_key
 from pyconsul.state.memdb.ordered import Chunk
@@ -52,6 +53,8 @@ class KVHistory:
         """The keys that a session's end deleted, whose command had no time."""
         self.dating: Dating | None = None
         """``None`` while the commands follow the original rule."""
+        self.undone: list[UndonePeriod] = []
+        """The periods that restores have undone, in which no value is known."""
         self._last = Stamp()
         self._loading: PrefixHistory | None = None
 
