@@ -23,6 +23,7 @@ from running_agent import free_port
 AZURE_ACCOUNT = "backups"
 AZURE_KEY = base64.b64encode(b"the key of the test account").decode()
 PAGE_SIZE = 2
+CHECKSUM = "x-amz-checksum-sha256"
 
 
 def _wait_for_port(port):
@@ -91,6 +92,8 @@ class _Handler(BaseHTTPRequestHandler):
         self.send_header("Content-Length", str(len(body)))
         self.send_header("ETag", f'"{hashlib.sha256(body).hexdigest()}"')
         self.send_header("Last-Modified", formatdate(usegmt=True))
+        if checksum := self.headers[CHECKSUM]:
+            self.send_header(CHECKSUM, checksum)
         self.end_headers()
         self.wfile.write(body[: len(body) // 2] if cut else body)
 
@@ -116,7 +119,8 @@ class _RecorderHandler(_Handler):
 class Gcs(_Server):
     """One bucket, named ``backups``, that accepts one service account.
 
-    ``fault`` is ``deny-upload``, ``deny-delete``, ``corrupt`` or ``cut``.
+    ``fault`` is ``deny-upload``, ``deny-delete``, ``corrupt`` or ``cut``. With
+    ``object-lock``, an upload needs an S3 checksum, which is otherwise rejected.
     """
 
     def __init__(self, directory):
@@ -157,10 +161,17 @@ class _GcsHandler(_Handler):
         except jwt.PyJWTError:
             return self.error(401, "AuthenticationRequired")
         denied = {"deny-upload": "PUT", "deny-delete": "DELETE"}.get(gcs.fault)
+        is_locked, checksum = gcs.fault == "object-lock", self.headers[CHECKSUM]
+        digest = base64.b64encode(hashlib.sha256(body).digest()).decode()
         if bucket != "backups":
             self.error(404, "NoSuchBucket")
         elif self.command == denied:
             self.error(403, "AccessDenied")
+        elif self.command == "PUT" and is_locked and checksum is None:
+            message = "Content-MD5 OR x-amz-checksum- HTTP header is required"
+            self.error(400, "InvalidRequest", message)
+        elif checksum not in (None, is_locked and digest):
+            self.error(400, "InvalidArgument")
         elif "uploads" in query or "uploadId" in query:
             self.multipart(name, query, body)
         elif self.command == "PUT":
@@ -179,8 +190,9 @@ class _GcsHandler(_Handler):
 
     do_PUT = do_POST = do_DELETE = do_GET
 
-    def error(self, status, code):
-        self.reply(status, f"<?xml version='1.0'?><Error><Code>{code}</Code></Error>")
+    def error(self, status, code, message=""):
+        fields = f"<Code>{code}</Code>" + (message and f"<Message>{message}</Message>")
+        self.reply(status, f"<?xml version='1.0'?><Error>{fields}</Error>")
 
     def multipart(self, name, query, body):
         parts = self.server.parts.setdefault(name, {})

@@ -10,6 +10,7 @@ from __future__ import annotations
 import importlib
 import json
 import os
+import re
 import time
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any, cast
@@ -43,6 +44,8 @@ if TYPE_CHECKING:
 
 # The snapshot agent retries a failed backup, so a request gives up early.
 _RETRIES: RetryConfig = {"max_retries": 2, "retry_timeout": timedelta(minutes=2)}
+_AWS_DOMAIN = "amazonaws.com"
+"""The domain that obstore assumes for every region."""
 _AWS_REFRESH = timedelta(minutes=10)
 _AWS_CONTAINER_VARIABLES = (
     "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI",
@@ -54,12 +57,12 @@ _OPT_IN = "or allow the machine's identity with instance_metadata"
 
 
 def open_store(
-    settings: CloudSettings, *, instance_metadata: bool
+    settings: CloudSettings, *, instance_metadata: bool, s3_checksums: bool = False
 ) -> S3Store | AzureStore | GCSStore:
     """Return the store for ``settings``; raise BackupError if it has no credentials."""
     match settings:
         case S3Settings():
-            return _s3(settings, instance_metadata)
+            return _s3(settings, instance_metadata, s3_checksums)
         case AzureSettings():
             return _azure(settings, instance_metadata)
         case GoogleSettings():
@@ -75,8 +78,8 @@ def listing_endpoint(
     """
     if isinstance(settings, S3Settings):
         credentials = cast("_AwsCredentials", store.credential_provider)
-        endpoint, is_virtual = _s3_endpoint(settings)
-        url = endpoint or f"https://s3.{credentials.region}.amazonaws.com"
+        endpoint, is_virtual = _s3_endpoint(settings, credentials)
+        url = endpoint or f"https://s3.{credentials.region}.{_AWS_DOMAIN}"
         if is_virtual:
             url = url.replace("://", f"://{settings.s3_bucket}.", 1) + "/"
         else:
@@ -93,11 +96,15 @@ def listing_endpoint(
     return None
 
 
-def _s3_endpoint(settings: S3Settings) -> tuple[str, bool]:
+def _s3_endpoint(
+    settings: S3Settings, credentials: _AwsCredentials
+) -> tuple[str, bool]:
     """Return the endpoint, if any, and whether the bucket is part of the host name."""
     endpoint = _with_scheme(
         settings.s3_endpoint or _env("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL")
     )
+    if not endpoint and (domain := credentials.domain()) != _AWS_DOMAIN:
+        endpoint = f"https://s3.{credentials.region}.{domain}"
     # Host names cannot address a bucket at an IP address or, over TLS, with a dot.
     host = urlsplit(endpoint).hostname or ""
     return endpoint, not (
@@ -107,9 +114,9 @@ def _s3_endpoint(settings: S3Settings) -> tuple[str, bool]:
     )
 
 
-def _s3(settings: S3Settings, instance_metadata: bool) -> S3Store:
+def _s3(settings: S3Settings, instance_metadata: bool, checksums: bool) -> S3Store:
     credentials = _AwsCredentials(settings, instance_metadata)
-    endpoint, is_virtual = _s3_endpoint(settings)
+    endpoint, is_virtual = _s3_endpoint(settings, credentials)
     client_options = _client_options(endpoint)
     if credentials.ca_bundle:
         client_options["root_certificate"] = _read_ca_bundle(credentials.ca_bundle)
@@ -122,6 +129,8 @@ def _s3(settings: S3Settings, instance_metadata: bool) -> S3Store:
         prefix = f"://{settings.s3_bucket}." if is_virtual else "://"
         # This key overrides both of the environment variables.
         config["aws_endpoint_url_s3"] = endpoint.replace("://", prefix, 1)
+    if checksums:
+        config["checksum_algorithm"] = "SHA256"
     if settings.s3_enable_kms:
         config["server_side_encryption"] = "aws:kms"
         if settings.s3_kms_key:
@@ -165,7 +174,7 @@ class _AwsCredentials:
             errors.ClientError,
         )
         try:
-            profile = aws_session()
+            profile = self._profile = aws_session()
             self._session = boto3.session.Session(
                 botocore_session=profile,
                 aws_access_key_id=settings.access_key_id or None,
@@ -189,6 +198,13 @@ class _AwsCredentials:
         if datetime.now(UTC) - self._fetched > _AWS_REFRESH / 4:
             self._current, self._fetched = self._fetch(), datetime.now(UTC)
         return self._current
+
+    def domain(self) -> str:
+        """Return the domain of the region's partition, such as China's."""
+        for partition in self._profile.get_data("partitions")["partitions"]:
+            if re.match(partition["regionRegex"], self.region):
+                return partition["outputs"]["dnsSuffix"]
+        return _AWS_DOMAIN
 
     def signed_headers(self, url: str) -> dict[str, str]:
         """Return the headers that authorize a GET request to S3."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import re
 from collections.abc import Generator, Iterator
+from functools import partial
 from itertools import takewhile
 from typing import BinaryIO, NamedTuple
 
@@ -26,6 +27,7 @@ PART_BYTES = 8 << 20
 _CONCURRENT_PARTS = 4
 _MESSAGE_CHARS = 400
 _INVALID_KEY = re.compile(r"(?i)invalid ?path|empty ?(path )?segment|bad ?segment")
+_NEEDS_CHECKSUM = re.compile(r"(?i)HTTP 400 .*(content-?md5|checksum)")
 
 
 class _Keys(NamedTuple):
@@ -57,15 +59,31 @@ class Bucket:
     def __init__(self, settings: CloudSettings, *, instance_metadata: bool) -> None:
         self._settings = settings
         self._keys = _KEYS[type(settings)]
+        self._open = partial(open_store, settings, instance_metadata=instance_metadata)
         with self._reporting("open the storage"):
-            self._store = open_store(settings, instance_metadata=instance_metadata)
+            self._store = self._open()
 
     def put(self, name: str, file: BinaryIO) -> None:
-        """Upload a file."""
+        """Upload a file, with checksums only if the bucket asks for them.
+
+        S3's Object Lock requires them, but some compatible stores reject them.
+        """
+        start = file.tell()
         with self._reporting(f"upload {name}"):
-            self._store.put(
-                name, file, chunk_size=PART_BYTES, max_concurrency=_CONCURRENT_PARTS
-            )
+            try:
+                self._put(name, file)
+            except BaseError as error:
+                is_s3 = isinstance(self._settings, S3Settings)
+                if not (is_s3 and _NEEDS_CHECKSUM.search(_summarize(str(error)))):
+                    raise
+                self._store = self._open(s3_checksums=True)
+                file.seek(start)
+                self._put(name, file)
+
+    def _put(self, name: str, file: BinaryIO) -> None:
+        self._store.put(
+            name, file, chunk_size=PART_BYTES, max_concurrency=_CONCURRENT_PARTS
+        )
 
     def get(self, name: str, chunk_bytes: int = CHUNK_BYTES) -> Iterator[bytes]:
         """Yield the contents of an object."""

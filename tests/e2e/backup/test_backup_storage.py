@@ -2,19 +2,25 @@
 
 import base64
 import gzip
+import io
 import json
 import os
 import re
 import ssl
 import subprocess
 import sys
+from datetime import timedelta
 
 import boto3
+import obstore
 import pytest
 from foreign import needs
 from object_stores import AZURE_ACCOUNT, AZURE_KEY, Gcs, Recorder, azurite, moto
 from typed_docs import blocks
 
+from pyconsul.backup.clouds import listing_endpoint, open_store
+from pyconsul.backup.config import S3Settings
+from pyconsul.backup.object_storage import PART_BYTES, Bucket
 from pyconsul.testing import run_agent
 
 ONCE = "snapshot", "agent", "-interval=0"
@@ -64,6 +70,11 @@ def s3_flags(store):
         *("-aws-s3-region=auto", "-aws-s3-force-path-style"),
         *("-aws-access-key-id=hmac-id", "-aws-secret-access-key=secret"),
     )
+
+
+def s3_settings(**settings):
+    keys = {"access_key_id": "hmac-id", "secret_access_key": "secret"}
+    return S3Settings({"s3_bucket": "backups"} | keys | settings)
 
 
 def saved_name(output):
@@ -208,6 +219,30 @@ def test_a_damaged_upload_does_not_overwrite_the_static_object(cli, gcs):
     flags = *s3_flags(gcs), "-aws-s3-static-snapshot-name=now.snap"
     assert "differs from the snapshot" in cli(*ONCE, *flags, status=1)
     assert gcs.objects == {"now.snap": b"good"}
+
+
+@pytest.mark.parametrize("fault", ["object-lock", ""])
+def test_only_a_bucket_with_object_lock_gets_checksums(cli, gcs, fault):
+    gcs.fault = fault
+    name = saved_name(cli(*ONCE, *s3_flags(gcs)))
+    assert set(gcs.objects) == {f"consul-snapshot/{name}"}
+    settings = s3_settings(s3_endpoint=gcs.url, s3_region="auto")
+    large = os.urandom(PART_BYTES + 1)
+    Bucket(settings, instance_metadata=True).put("large", io.BytesIO(large))
+    assert gcs.objects["consul-snapshot/large"] == large
+
+
+@pytest.mark.parametrize(
+    ("region", "domain"),
+    [("cn-north-1", "amazonaws.com.cn"), ("us-gov-west-1", "amazonaws.com")],
+)
+def test_the_default_s3_endpoint_is_in_the_regions_partition(region, domain):
+    settings = s3_settings(s3_region=region)
+    store = open_store(settings, instance_metadata=True)
+    url = f"https://backups.s3.{region}.{domain}/"
+    assert listing_endpoint(settings, store).url == url
+    # Signing sends no request.
+    assert obstore.sign(store, "GET", "name", timedelta(minutes=1)).startswith(url)
 
 
 def test_a_failed_deletion_is_reported_and_the_backup_is_kept(cli, config, gcs):
