@@ -1,8 +1,8 @@
 """Take one snapshot, verify it, and store it in a destination.
 
-The records are decoded once, from the exact bytes that are uploaded. Each destination's
-copy is then read back and must equal those bytes. Old archives are deleted only after
-that. All functions block.
+The records are decoded once, after which only the gzip header's comment changes. An
+encrypted file must decrypt to those bytes. Each destination's copy is then read back
+and compared. Old archives are deleted only after that. All functions block.
 """
 
 from __future__ import annotations
@@ -20,7 +20,14 @@ from urllib.parse import urlencode
 
 from pyconsul.backup import encryption
 from pyconsul.backup.errors import BackupError
-from pyconsul.backup.inventory import HEAD_BYTES, marked
+from pyconsul.backup.inventory import (
+    HEAD_BYTES,
+    StoredArchive,
+    describe_head,
+    marked,
+    write_lineage,
+)
+from pyconsul.backup.lineage import read_lineage
 from pyconsul.backup.storage import Storage, archive_name, read_chunks, sha256
 from pyconsul.state.snapshot_archive import STATE_LIMIT, ArchiveError, read_archive_file
 from pyconsul.state.snapshot_inspect import records
@@ -40,7 +47,8 @@ class Archive:
 
     id: int
     name: str
-    index: int
+    stored: StoredArchive
+    """What an inventory will say about it."""
     size: int
     sha256: bytes
     file: BinaryIO
@@ -107,20 +115,26 @@ def create_archive(options: Options, key: bytes | None, scratch: str) -> Archive
     ``scratch`` is the directory for temporary files. Raises BackupError.
     """
     snapshot_id = time.time_ns()
+    name = archive_name(snapshot_id, encrypted=key is not None)
     try:
         with contextlib.ExitStack() as stack:
             file = stack.enter_context(scratch_file(scratch))
             if key is None:
                 _download(options, file, snapshot_id)
-                index = _verify(file, scratch)
+                stored = _verify(file, name, scratch)
             else:
                 with scratch_file(scratch) as plain:
                     _download(options, plain, snapshot_id)
+                    stored = _verify(plain, name, scratch)
+                    verified = sha256(read_chunks(plain))
+                    plain.seek(0)
                     encryption.encrypt(key, plain, file)
                 with scratch_file(scratch) as plain:
                     file.seek(0)
                     encryption.decrypt(key, file, plain)
-                    index = _verify(plain, scratch)
+                    plain.seek(0)
+                    if sha256(read_chunks(plain)) != verified:
+                        raise BackupError("the snapshot differs when it is decrypted")
             file.seek(0)
             digest = sha256(read_chunks(file))
             stack.pop_all()
@@ -129,11 +143,10 @@ def create_archive(options: Options, key: bytes | None, scratch: str) -> Archive
             f"cannot write to snapshot.local_scratch_path "
             f"({scratch or 'the temporary directory'}): {reason_of(error)}"
         ) from error
-    name = archive_name(snapshot_id, encrypted=key is not None)
     return Archive(
         id=snapshot_id,
         name=name,
-        index=index,
+        stored=stored,
         size=file.tell(),
         sha256=digest,
         file=file,
@@ -164,18 +177,20 @@ def _download(options: Options, file: BinaryIO, snapshot_id: int) -> None:
         raise BackupError(f"cannot take a snapshot: {error}{advice}") from error
 
 
-def _verify(file: BinaryIO, scratch: str) -> int:
-    """Check an archive's checksums, decode every record, and return its Raft index."""
+def _verify(file: BinaryIO, name: str, scratch: str) -> StoredArchive:
+    """Check an archive's checksums, decode every record, and add its lineage."""
     file.seek(0)
     with scratch_file(scratch) as state:
         try:
-            meta = read_archive_file(file, state)
+            read_archive_file(file, state)
             state.seek(0)
-            for _ in records(read_chunks(state)):
-                pass
+            lineage = read_lineage(records(read_chunks(state)))
         except (ArchiveError, MsgpackError) as error:
             raise BackupError(f"the snapshot failed verification: {error}") from error
-    return meta.index
+    write_lineage(file, lineage)
+    described = describe_head(name, "agent", file.read(HEAD_BYTES))
+    file.seek(0)
+    return described
 
 
 def store(storage: Storage, archive: Archive, file: BinaryIO) -> None:

@@ -26,7 +26,7 @@ def describe_age(archive: StoredArchive) -> str:
 def choose(stored: list[StoredArchive]) -> StoredArchive:
     """Return the latest of some archives, which are ordered by ID.
 
-    Raises BackupError if the IDs and the Raft indexes leave the order uncertain.
+    Raises BackupError if the IDs, Raft indexes and lineages leave the choice uncertain.
     """
     dated = [archive for archive in stored if archive.taken_at] or stored
     horizon = time.time() + CLOCK_SKEW_S
@@ -39,14 +39,36 @@ def choose(stored: list[StoredArchive]) -> StoredArchive:
         if archive.follows(latest):
             latest = archive
     assert latest is not None
-    for archive in past:
-        if archive.follows(latest):
-            raise BackupError(
-                f"{latest.name} has the highest ID, but a lower Raft index "
-                f"({latest.index}) than {archive.name} ({archive.index}), so a clock "
-                f"was wrong or the cluster was rebuilt; {_ADVICE}"
-            )
+    if not latest.index:  # It is damaged or needs a key, which reading it will report.
+        return latest
+    restored_at = _restored_at(latest, dated)
+    for archive in reversed(past):
+        if archive.id >= restored_at and not latest.continues(archive):
+            raise BackupError(f"{_conflict(latest, archive)}; {_ADVICE}")
     return latest
+
+
+def _restored_at(latest: StoredArchive, stored: list[StoredArchive]) -> int:
+    """Return the time of the restore that made all earlier archives obsolete, or 0."""
+    if latest.lineage is None or (restore := latest.lineage.restore) is None:
+        return 0
+    first = min(archive.id for archive in stored if archive.lineage == latest.lineage)
+    return min(first, restore.time or first)
+
+
+def _conflict(latest: StoredArchive, other: StoredArchive) -> str:
+    if other.index > latest.index:
+        return (
+            f"{latest.name} has the highest ID, but a lower Raft index "
+            f"({latest.index}) than {other.name} ({other.index}), so a clock was "
+            "wrong, the cluster has lost its data, or two clusters share the "
+            "destination"
+        )
+    return (
+        f"{latest.name} has the highest ID, but {other.name} has another datacenter ID "
+        "or restore ID, so the cluster has lost its data, or two clusters share the "
+        "destination"
+    )
 
 
 def _span(seconds: float) -> str:

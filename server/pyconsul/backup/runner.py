@@ -164,7 +164,7 @@ class Runner:
             target.succeeded(archive.id / 1e9, due, retention_error)
             self._log.info(
                 f"{target.destination}: verified {target.archive} "
-                f"at index {archive.index}"
+                f"at index {archive.stored.index}"
             )
             if self._logged_id != archive.id:
                 self._logged_id = archive.id
@@ -210,7 +210,18 @@ class Runner:
                 f"{destination}: snapshot.retain skips {len(errors)} unreadable "
                 f"archives: {errors[0]}"
             )
-        for name in expired(stored, retain, new.id):
+        if others := [
+            old.name
+            for old in stored
+            if old.origin == "agent" and not new.stored.continues(old)
+        ]:
+            self._log.warn(
+                f"{destination}: snapshot.retain skips {len(others)} archives with a "
+                "higher Raft index or from another cluster, such as "
+                f"{others[-1]}; restore one if this cluster has lost its data, or "
+                "else move them"
+            )
+        for name in expired(stored, retain, new.stored):
             storage.delete(name)
             self._log.debug(f"{destination}: deleted {name}")
 

@@ -217,3 +217,31 @@ def test_the_documented_recovery_into_an_empty_cluster(
         # The snapshot agent's own token has been restored too.
         cli(*once)
     assert len(gcs.objects) == 3
+
+
+def test_latest_follows_a_recovery_from_an_older_archive(cli, tmp_path):
+    def back_up(agent):
+        flags = "-interval=0", "-retain=2", f"-http-addr={agent.address}"
+        output = cli("snapshot", "agent", *flags)
+        name, index = re.search(r"verified (\S+) at index (\d+)", output).groups()
+        return name, int(index)
+
+    with run_agent() as lost:
+        lost.request("PUT", "/v1/kv/db", b"good")
+        older, _ = back_up(lost)
+        for number in range(100):
+            lost.request("PUT", "/v1/kv/db", b"bad %d" % number)
+        newer, lost_index = back_up(lost)
+    with run_agent() as new:
+        back_up(new)
+        back_up(new)
+        restore = "snapshot", "restore", f"-http-addr={new.address}"
+        assert f"than {newer}" in cli(*restore, "-latest", ".", status=1)
+        cli(*restore, older)
+        first, index = back_up(new)
+        assert index < lost_index
+        assert first in cli("snapshot", "inspect", "-latest", ".")
+        second, _ = back_up(new)
+        assert second in cli(*restore, "-latest", ".")
+        assert cli("kv", "get", restore[2], "db") == "good\n"
+    assert {path.name for path in tmp_path.glob("*.snap")} == {newer, first, second}

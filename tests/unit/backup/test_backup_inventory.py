@@ -14,11 +14,14 @@ from pyconsul.backup.config import load
 from pyconsul.backup.errors import BackupError
 from pyconsul.backup.runner import Runner
 from pyconsul.backup.sources import open_archive
+from pyconsul.state import identity
+from pyconsul.state.snapshot import with_restore_id, with_undone_period
 from pyconsul.state.snapshot_archive import (
     ArchiveError,
     SnapshotMeta,
     read_archive_file,
 )
+from pyconsul.state.store import StateStore
 from pyconsul.types.gomsgpack import pack
 from pyconsul_client.options import Options
 from pyconsul_support.runtime.logger import ToolLogger
@@ -26,9 +29,21 @@ from pyconsul_support.runtime.logger import ToolLogger
 HOUR, YEAR = 3600, 365 * 86400
 
 
-def snapshot(index, server="s1"):
+def cluster(datacenter_id, restored=None, at=0):
+    """Return a ``state.bin``. ``restored`` is a snapshot's index and its new index."""
+    state = StateStore()
+    state.apply(1, identity.set_command(identity.DATACENTER_ID, datacenter_id))
+    chunks = state.snapshot().chunks()
+    if restored:
+        saved, index = restored
+        period = identity.UndonePeriod(saved, 0, time.time_ns() + at * 10**9, index)
+        chunks = with_undone_period(with_restore_id(chunks, "r", index), period)
+    return b"".join(chunks)
+
+
+def snapshot(index, server="s1", state=None):
     meta = SnapshotMeta(index=index, configuration={"Servers": [{"ID": server}]})
-    return write_archive(meta, pack({"LastIndex": index}))
+    return write_archive(meta, state or pack({"LastIndex": index}))
 
 
 class Backups:
@@ -43,10 +58,10 @@ class Backups:
         key.write_bytes(base64.b64encode(os.urandom(32)))
         self.settings = {"snapshot.encryption_key_file": str(key)}
 
-    def take(self, index, clock=0, retain=2, server="s1"):
+    def take(self, index, clock=0, retain=2, server="s1", state=None):
         at = time.time_ns() + clock * 10**9
         self.patch(archive, "time", SimpleNamespace(time_ns=lambda: at))
-        data = snapshot(index, server)
+        data = snapshot(index, server, state)
         pieces = (data[start : start + 7] for start in range(0, len(data), 7))
         self.patch(archive.oneshot, "stream", lambda *_, **__: (200, {}, pieces))
         settings = {"local_storage.path": str(self.path), "snapshot.retain": retain}
@@ -147,10 +162,60 @@ def test_the_age_of_the_chosen_archive_is_reported(backups):
     assert label.endswith(", 2h 0m ago)")
 
 
-def test_the_indexes_of_different_clusters_are_not_compared(backups):
-    backups.take(900, -HOUR)
-    backups.take(5, server="rebuilt")
-    assert backups.latest()[0] == 5
+@pytest.mark.parametrize("server", ["s1", "rebuilt"])
+def test_a_higher_index_is_kept_and_fails_latest_whatever_its_servers(backups, server):
+    lost = backups.take(900)
+    taken = [backups.take(index, server=server) for index in (5, 6, 7)]
+    assert backups.stored() == {lost, *taken[1:]}
+    with pytest.raises(BackupError, match=rf"lower Raft index \(7\) than {lost.name}"):
+        backups.latest()
+
+
+@pytest.mark.parametrize("is_encrypted", [False, True])
+@pytest.mark.parametrize("server", ["s1", "rebuilt"])
+def test_another_datacenter_id_is_kept_at_any_index(backups, server, is_encrypted):
+    if is_encrypted:
+        backups.encrypt()
+    lost = backups.take(9, state=cluster("lost"))
+    taken = [backups.take(n, server=server, state=cluster("new")) for n in (10, 11, 12)]
+    assert backups.stored() == {lost, *taken[1:]}
+    with pytest.raises(BackupError, match=f"{lost.name} has another datacenter ID"):
+        backups.latest()
+
+
+def test_retention_continues_after_an_upgrade_that_replaces_every_server(backups):
+    state = cluster("dc", restored=(1, 2), at=-YEAR)
+    backups.take(10)
+    backups.take(11, server="s2", state=state)
+    assert backups.latest()[0] == 11
+    assert {backups.take(n, server="s3", state=state) for n in (12, 13)} == (
+        backups.stored()
+    )
+
+
+def test_retention_continues_after_a_restore_on_the_same_servers(backups):
+    for index in (10, 20):
+        backups.take(index, state=cluster("dc"))
+    state = cluster("dc", restored=(10, 25))
+    first = backups.take(30, state=state)
+    assert backups.latest()[0] == 30
+    assert {first, backups.take(31, state=state)} == backups.stored()
+
+
+@pytest.mark.parametrize("index", [11, 5000], ids=["new", "long-running"])
+def test_a_restored_copy_expires_none_of_the_newer_backups(backups, index):
+    backups.take(10, state=cluster("dc"))
+    newer = backups.take(20, state=cluster("dc"))
+    copy = {"server": "staging", "state": cluster("dc", restored=(10, index))}
+    backups.take(index + 1, **copy)
+    assert backups.latest()[0] == index + 1  # So far, it can be a recovery.
+    newest = backups.take(30, state=cluster("dc"))
+    with pytest.raises(BackupError, match="two clusters share the destination"):
+        backups.latest()
+    last = backups.take(index + 2, retain=1, **copy)
+    assert backups.stored() == {newer, newest, last}
+    with pytest.raises(BackupError, match=f"{newest.name}.* two clusters share"):
+        backups.latest()
 
 
 def test_an_archive_from_the_future_needs_another_to_compare_with(backups):

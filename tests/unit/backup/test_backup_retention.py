@@ -70,8 +70,10 @@ def test_the_mark_is_a_gzip_extra_field_that_never_changes():
 @pytest.mark.parametrize("flags", range(32))
 def test_a_header_with_an_extra_field_or_a_checksum_is_not_marked(flags):
     chunk = b"\x1f\x8b\x08" + bytes([flags]) + bytes(6) + b"rest"
-    field = marked(ARCHIVE, FIRST)[10:24]
-    with_mark = chunk[:3] + bytes([flags | 4]) + chunk[4:10] + field + b"rest"
+    field, added = marked(ARCHIVE, FIRST)[10:24], 4
+    if not flags & 24:  # A name or a comment leaves no place for the lineage.
+        field, added = field + b" " * 320 + b"\0", 20
+    with_mark = chunk[:3] + bytes([flags | added]) + chunk[4:10] + field + b"rest"
     assert marked(chunk, FIRST) == (chunk if flags & 6 else with_mark)
     assert marked(chunk[:10], FIRST) == chunk[:10]
     assert marked(b"x" + chunk[1:], FIRST) == b"x" + chunk[1:]
@@ -100,7 +102,7 @@ def test_retention_keeps_the_newest_states_whatever_the_clock_said():
         )
         ordered = (inherited if len(uncertain) < retain else []) + own
         everything = sorted(own + others, key=lambda archive: archive.id)
-        deleted = set(expired(everything, retain, FIRST + 45))
+        deleted = set(expired(everything, retain, stored(45, 100)))
         assert len(deleted) == max(0, len(ordered) - retain + 1), seed
         assert deleted <= {archive.name for archive in ordered}, seed
         if ordered == own or all(archive.id < FIRST + 45 for archive in ordered):
