@@ -2,6 +2,7 @@
 
 import pytest
 from peered_agents import (
+    check_copy_and_successor,
     establish,
     export,
     peering_port,
@@ -162,3 +163,9 @@ def test_a_follower_of_the_other_program_accepts_and_manages_a_peering(
     wait_for_import(west, "east", "warning")
     assert follower.request("DELETE", "/v1/peering/west")[0] == 200
     wait_for_state(west, "east", "TERMINATED")
+
+
+def test_a_restored_consul_connects_only_once_the_dialer_is_dead(agents, tmp_path):
+    east = start(agents, RunningAgent, "dc1")
+    west, copy = (start(agents, NewConsul, "dc2", node=n) for n in ("west", "copy"))
+    check_copy_and_successor(east, west, copy, str(tmp_path / "west.snap"))

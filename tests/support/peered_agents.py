@@ -1,5 +1,7 @@
 """Helpers that peer ``RunningAgent`` processes."""
 
+import signal
+
 from polling import eventually
 from running_agent import free_port
 
@@ -57,3 +59,22 @@ def wait_for_import(agent, peer, *statuses, path="service/web"):
         f"/v1/health/{path}?peer={peer}",
         lambda seen: tuple(map(status, seen)) == statuses,
     )
+
+
+def check_copy_and_successor(east, west, copy, archive):
+    """Restore the dialer ``west`` into ``copy``, which connects once it has hung."""
+    establish(east, west)
+    register(west, "critical")
+    export(west, "east")
+    assert west.run("snapshot", "save", archive).returncode == 0
+    register(west, "passing")
+    wait_for_import(east, "west", "passing")
+    assert copy.run("snapshot", "restore", archive).returncode == 0
+    eventually(lambda: "rejected a second stream" in east.log.read_text())
+    [row] = east.get("/v1/health/service/web?peer=west")
+    assert row["Checks"][0]["Status"] == "passing"
+    west.process.send_signal(signal.SIGSTOP)  # Its connection stays open.
+    try:
+        wait_for_import(east, "west", "critical")
+    finally:
+        west.stop(signal.SIGKILL)

@@ -47,6 +47,8 @@ class Pipe:
         self.account = Account(budget, lambda _: network.cut())
         self.deliver = self.on_end = self.on_writable = None
         self.queue, self.is_ended, self.is_scheduled = deque(), False, False
+        self.is_dead = False
+        """Whether the other side has vanished without closing the connection."""
 
     def admit(self):
         self.account.authenticate()
@@ -56,6 +58,10 @@ class Pipe:
             self.account.hold(self, size, is_unfinished=False)
         else:
             self.account.release(self)
+
+    async def ping(self):
+        await asyncio.sleep(0.04)
+        await until(lambda: not (self.network.is_silent or self.is_dead))
 
     def send_framed(self, data):
         if not self.is_ended:

@@ -3,6 +3,7 @@
 import signal
 
 from peered_agents import (
+    check_copy_and_successor,
     establish,
     export,
     peering_port,
@@ -64,3 +65,9 @@ def test_the_dialer_reconnects_after_an_election_and_a_ca_rotation(agents, tmp_p
     assert client.request("DELETE", "/v1/peering/west")[0] == 200
     wait_for_state(west, "east", "TERMINATED")
     wait_for_import(west, "east")
+
+
+def test_a_restored_copy_connects_only_once_the_dialer_is_dead(agents, tmp_path):
+    east = agents("-dev", peering_port(), node="east")
+    west, copy = (agents("-dev", "-datacenter=dc2", node=n) for n in ("west", "copy"))
+    check_copy_and_successor(east, west, copy, str(tmp_path / "west.snap"))

@@ -353,10 +353,39 @@ def test_a_new_stream_replaces_one_whose_end_was_not_noticed():
     async def main():
         east, west, network = await peered()
         network.pipes[-2].on_end = lambda *_: None
+        network.pipes[-1].is_dead = True
         stream = await take_over(west, network)
         await send(stream, (SERVICE, "web", instance()))
         assert east.instances("west")
         assert east.peering("west").state == PeeringState.ACTIVE
+
+    run(main)
+
+
+def test_only_one_of_two_successors_replaces_a_dead_dialer(caplog):
+    async def main():
+        _, west, network = await peered()
+        network.pipes[-2].on_end = lambda *_: None
+        network.pipes[-1].is_dead = True
+        first, *others = [await take_over(west, network) for _ in range(3)]
+        await asyncio.sleep(3)
+        assert first.session.buffered_bytes
+        for stream in others:
+            with pytest.raises(StreamError, match="another cluster is connected"):
+                await stream.read_open()
+
+    run(main)
+    assert caplog.text.count("rejected a second stream") == 1
+
+
+def test_a_new_token_replaces_a_dialer_that_is_still_connected():
+    async def main():
+        east, _, _ = await peered()
+        successor = await Site.start("dc2")
+        successor.register("web")
+        successor.export("east", "web")
+        await connect(east, successor, Network(east))
+        await until(lambda: east.instances("west"), seconds=2)
 
     run(main)
 

@@ -33,6 +33,14 @@ class Link(Protocol):
         ...
 
 
+class IncomingLink(Link, Protocol):
+    """The acceptor's side of a call."""
+
+    async def ping(self) -> None:
+        """Send a PING, and wait until the dialer is active or the connection closes."""
+        ...
+
+
 class Receiver(Protocol):
     """Receives the peer's side of a call."""
 

@@ -8,10 +8,10 @@ import hmac
 from msgspec.structs import replace
 
 from pyconsul.endpoints.context import Context
-from pyconsul.endpoints.peering.context import Dial, Link, Receiver
+from pyconsul.endpoints.peering.context import Dial, IncomingLink, Link, Receiver
 from pyconsul.endpoints.peering.feeds import Feeds
 from pyconsul.endpoints.peering.peer import Peer, stream_secrets
-from pyconsul.endpoints.peering.stream import Stream
+from pyconsul.endpoints.peering.stream import IncomingStream
 from pyconsul.lib.grpc import Status
 from pyconsul.lib.tasks import Tasks
 from pyconsul.peering.messages import Open, StreamError
@@ -105,14 +105,13 @@ class PeeringManager:
 
     # -- incoming streams
 
-    def accept(self, link: Link) -> Stream:
+    def accept(self, link: IncomingLink) -> IncomingStream:
         """Serve an incoming call of ``StreamResources``."""
-        stream = Stream()
-        stream.link = link
+        stream = IncomingStream(link)
         self.requests.start(self._admit(stream))
         return stream
 
-    async def _admit(self, stream: Stream) -> None:
+    async def _admit(self, stream: IncomingStream) -> None:
         try:
             self._check_leader()
             opening = await stream.read_open()
@@ -123,8 +122,8 @@ class PeeringManager:
             if peer is None or not peer.peering.is_active:
                 stream.terminate(Status.ABORTED)
                 return
+            stream.secret = opening.secret
             peer.accept(stream)
-            stream.link.admit()
         except StreamError as error:
             stream.abort(error.status, str(error))
         except ConsulError as error:

@@ -11,7 +11,7 @@ from pyconsul.endpoints.peering.exports import gateway_addresses
 from pyconsul.endpoints.peering.feeds import Feeds
 from pyconsul.endpoints.peering.importer import Importer
 from pyconsul.endpoints.peering.status import PeerStatus
-from pyconsul.endpoints.peering.stream import Stream
+from pyconsul.endpoints.peering.stream import IncomingStream, Stream
 from pyconsul.lib.grpc import Status
 from pyconsul.lib.operations import Operation
 from pyconsul.lib.tasks import Tasks, Timer, wait_for_event
@@ -40,6 +40,10 @@ _STABLE_S = 10.0
 """A stream that lasted this long resets the delay between attempts."""
 RECONNECT_GRACE_S = 10.0
 """Seconds that a new leader waits for a dialer before it reports a failure."""
+_SECOND_STREAM = (
+    "another cluster is connected with this peering's secret; if this cluster is a "
+    "restored copy, isolate it from the peer"
+)
 
 
 def dial_addresses(server: Context, peering: Peering) -> list[str]:
@@ -159,17 +163,44 @@ class Peer:
 
     # -- the acceptor
 
-    def accept(self, stream: Stream) -> None:
-        """Replicate over an authenticated incoming stream."""
-        stream.session.accept(self._server.now())
+    def accept(self, stream: IncomingStream) -> None:
+        """Replicate over an authenticated stream, unless its dialer is connected."""
         task = self._tasks.start(self._serve(stream))
         task.add_done_callback(lambda _: stream.abort(Status.UNAVAILABLE, ""))
 
-    async def _serve(self, stream: Stream) -> None:
+    async def _serve(self, stream: IncomingStream) -> None:
+        if (current := await self._live_stream(stream.secret)) is not None:
+            stream.abort(Status.ALREADY_EXISTS, _SECOND_STREAM)
+            if not current.has_rival:
+                current.has_rival = True
+                _log.warning(
+                    "rejected a second stream, which might be from a restored copy of "
+                    "the peer: peer=%s",
+                    self.peering.name,
+                )
+            return
+        stream.session.accept(self._server.now())
+        stream.link.admit()
         try:
             await self._replicate(stream)
         except StreamError:
             return  # The status has the reason, and the dialer reconnects.
+
+    async def _live_stream(self, secret: str) -> IncomingStream | None:
+        """Return the open stream if it has this secret and its dialer responds.
+
+        A restored copy of the dialer has the same secret. Another secret comes from a
+        new peering token, which replaces the dialer on purpose.
+        """
+        dead = None
+        # Another stream can replace the dead one during the ping.
+        while isinstance(current := self._stream, IncomingStream):
+            if current is dead or current.secret != secret:
+                break
+            if await current.is_alive():
+                return current
+            dead = current
+        return None
 
     async def _expect_dialer(self) -> None:
         if self._active_secret() and self.peering.peer_ca_pems:

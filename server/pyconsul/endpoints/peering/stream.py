@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
 from typing import cast
 
-from pyconsul.endpoints.peering.context import Link
+from pyconsul.endpoints.peering.context import IncomingLink, Link
 from pyconsul.endpoints.peering.exporter import Exporter
 from pyconsul.endpoints.peering.feeds import Feeds
 from pyconsul.endpoints.peering.importer import Importer
@@ -21,6 +22,7 @@ from pyconsul.peering.sizes import IMPORT_BYTES_MAX
 
 _WRITE_BYTES = 64 << 10
 _STREAM_BYTES = 8 << 10  # The estimated memory of a stream without its input.
+PING_TIMEOUT_S = 2.0
 
 
 class Stream:
@@ -170,3 +172,24 @@ class Stream:
     def _acknowledge(self, resource: Resource, problem: str) -> None:
         self.session.acknowledge(resource, problem)
         self._wake.set()
+
+
+class IncomingStream(Stream):
+    """The acceptor's side of a stream."""
+
+    def __init__(self, link: IncomingLink) -> None:
+        super().__init__()
+        self.link = self._incoming = link
+        self.secret = ""
+        """The stream secret, once the dialer has proved it."""
+        self.has_rival = False
+        """Whether another stream was rejected in favour of this one."""
+
+    async def is_alive(self) -> bool:
+        """Return whether the stream is open and its dialer answers a ping in time."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(PING_TIMEOUT_S):
+                if self._error is None:
+                    await self._incoming.ping()
+                return self._error is None
+        return False

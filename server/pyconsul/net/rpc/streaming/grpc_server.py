@@ -231,6 +231,10 @@ class Call:
         """
         return self._connection.can_send(self, on_writable)
 
+    async def ping(self) -> None:
+        """Send a PING, and wait until the client is active or the connection closes."""
+        await self._connection.ping()
+
     def end(self, status: Status, text: str = "") -> None:
         """End the call with a gRPC status and an optional message."""
         self._connection.end(self, status, text)
@@ -284,6 +288,7 @@ class GrpcConnection(asyncio.Protocol):
         )
         self._is_processing = self._has_backlog = False
         self._is_writing_paused = self._is_reading_paused = False
+        self._ping: asyncio.Event | None = None
 
     @property
     def transport(self) -> asyncio.BaseTransport:
@@ -310,6 +315,7 @@ class GrpcConnection(asyncio.Protocol):
             self._idle_timer.cancel()
         self._http.close()
         self._forget_all()
+        self._end_ping()
         if self._on_close is not None:
             self._on_close()
 
@@ -318,6 +324,7 @@ class GrpcConnection(asyncio.Protocol):
         self._http.feed(data)
         if not self._has_backlog:
             self._start_processing()
+        self._end_ping()
 
     def pause_writing(self) -> None:
         """Stop sending, and stop accepting requests, until the client reads again."""
@@ -329,6 +336,23 @@ class GrpcConnection(asyncio.Protocol):
         self._is_writing_paused = False
         # The transport can call this from within a write.
         self._loop.call_soon(self._continue_sending)
+        self._end_ping()
+
+    async def ping(self) -> None:
+        """Send a PING, and wait until the client is active or the connection closes.
+
+        On a slow link the acknowledgement waits behind other data, so any progress in
+        either direction counts.
+        """
+        answered = self._ping = self._ping or asyncio.Event()
+        self._http.ping()
+        self._flush()
+        await answered.wait()
+
+    def _end_ping(self) -> None:
+        if self._ping is not None:
+            self._ping.set()
+            self._ping = None
 
     def abort(self) -> None:
         """Close the connection immediately."""
