@@ -181,7 +181,8 @@ def stores_addresses_of(agent: Agent, peer: Agent) -> bytes:
     return until(saved)
 
 
-def test_a_restored_copy_joins_the_peer_only_on_request() -> None:
+@pytest.mark.parametrize("has_retry_join", [False, True])
+def test_a_restored_copy_joins_the_peer_only_on_request(has_retry_join) -> None:
     with (
         run_agent(name="n1", settings=PATIENT) as first,
         run_agent(name="n2", settings={"datacenter": "dc2", **PATIENT}) as second,
@@ -189,14 +190,50 @@ def test_a_restored_copy_joins_the_peer_only_on_request() -> None:
     ):
         [copy] = staging.servers
         create(second, "dc1", tls=False)
-        area = create(first, "dc2", tls=False)
-        assert join(first, area, second)["Joined"]
+        if has_retry_join:
+            area = create_with_retry_join(first, second)
+        else:
+            area = create(first, "dc2", tls=False)
+            assert join(first, area, second)["Joined"]
         copy.restore_snapshot(stores_addresses_of(first, second))
         until(lambda: "operator area join" in copy.log)
+        copy.request("PUT", area, {"UseTLS": False})
         copy.restart()
         until(lambda: copy.log.count("operator area join") > 1)
         assert copy.request("GET", "/v1/catalog/datacenters") == ["dc1"]
         assert join(copy, area, second)["Joined"]
+
+
+def create_with_retry_join(agent: Agent, peer: Agent) -> str:
+    body = {"PeerDatacenter": "dc2", "RetryJoin": [f"127.0.0.1:{peer.ports['server']}"]}
+    area = f"{AREA}/{agent.request('POST', AREA, body)['ID']}"
+    agent.wait_for("/v1/catalog/nodes?dc=dc2")
+    return area
+
+
+def test_an_area_survives_a_restore_and_a_restart_on_the_same_server() -> None:
+    with (
+        run_cluster(1, settings=PATIENT) as hub,
+        run_agent(name="n2", settings={"datacenter": "dc2", **PATIENT}) as second,
+    ):
+        [first] = hub.servers
+        create(second, "dc1", tls=False)
+        create_with_retry_join(first, second)
+        first.restore_snapshot(stores_addresses_of(first, second))
+        first.restart()
+        first.wait_for("/v1/catalog/nodes?dc=dc2")
+
+
+def test_a_rebuilt_server_dials_the_addresses_that_it_declares() -> None:
+    with run_agent(name="n2", settings={"datacenter": "dc2", **PATIENT}) as second:
+        settings = PATIENT | declare("dc2", second)
+        with run_agent(name="n0", settings=settings) as lost:
+            lost.wait_for(AREA, bool)
+            archive = lost.save_snapshot()
+        with run_agent(name="n1", settings=settings) as rebuilt:
+            rebuilt.restore_snapshot(archive)
+            create(second, "dc1", tls=False)
+            rebuilt.wait_for("/v1/catalog/nodes?dc=dc2")
 
 
 def test_a_restarted_server_finds_the_failed_server_that_replaced_its_peer() -> None:

@@ -7,7 +7,8 @@ the address of one of its servers, because ``area_records.py`` then stores all o
 
 A server dials a stored address only if it has seen a member there itself, which its
 Serf snapshot records. The stored addresses also reach every cluster that restores a
-backup, and such a copy must not join the original's peer.
+backup, and such a copy must not join the original's peer. For the same reason, a
+restored area has only the ``RetryJoin`` addresses in this server's configuration.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from pyconsul.config.model import AgentConfig
 from pyconsul.endpoints.federation.areas import (
     PREFIX,
     SERVERS_PREFIX,
+    has_created,
     has_learned_servers,
     remembered_servers,
     stored_areas,
@@ -130,7 +132,14 @@ class Areas:
 
     def retrying_pools(self) -> list[GossipPool]:
         """Return the pools that would find their peer after a restore."""
-        return [opened.pool for opened in self._open.values() if opened.retry_join]
+        return [
+            opened.pool
+            for opened in self._open.values()
+            if self._declared_addresses(opened.peer)
+        ]
+
+    def _declared_addresses(self, peer: str) -> Sequence[str]:
+        return self.declared.get(peer, DeclaredArea()).retry_join
 
     @property
     def connections(self) -> int:
@@ -188,14 +197,14 @@ class Areas:
     # -- records and neighbours
 
     def fire(self) -> None:
-        """Schedule an update of the open gossip pools after a stored area changed."""
+        """Schedule an update of the open gossip pools after an area has changed."""
         self._is_current = False
         self._changed.set()
 
     def reconfigure(self, config: AgentConfig) -> None:
         """Apply a reloaded ``areas`` setting."""
         self.declared = _by_peer(config)
-        self.updated.set()
+        self.fire()
 
     def look_for_neighbours(self) -> None:
         """Try again to add this datacenter's servers to each network area.
@@ -265,7 +274,11 @@ class Areas:
             remembered = remembered_servers(self._state, area_id)
             if has_learned_servers(self._state, area_id):
                 opened.seen.update(remembered)  # This server can be a replacement.
-            opened.use_addresses(wanted[area_id].retry_join, remembered)
+            opened.record = record = wanted[area_id]
+            if has_created(self._state, record):
+                opened.use_addresses(record.retry_join, remembered)
+            else:
+                opened.use_addresses(self._declared_addresses(opened.peer), remembered)
         self.updated.set()
         self._is_current = not self._changed.is_set()
         async with self._reconciled:
@@ -527,7 +540,7 @@ class _OpenArea:
         """
         if any(one.status is Status.ALIVE for one in self._peers(self.pool.members())):
             return ""
-        reason = NOT_SEEN if self._stored else ""
+        reason = NOT_SEEN if self._stored or self.record.retry_join else ""
         learned = filter(self.seen.__contains__, self._stored)
         for address in dict.fromkeys((*self.retry_join, *learned)):
             joined = await self.join(address)

@@ -126,7 +126,7 @@ class Pools:
         self.area_pools: Callable[[], Iterable[GossipPool]] = tuple
         """Returns the pools of the network areas, which the server manages."""
         self.retrying_area_pools: Callable[[], Iterable[GossipPool]] = tuple
-        """Returns those whose areas have ``RetryJoin`` addresses."""
+        """Returns those whose areas have ``retry_join`` in this server's files."""
         self._not_joined: dict[str, Sequence[str]] = {}
         """The ``start_join`` addresses that failed at startup, by pool name."""
         self._is_joined = False
@@ -336,7 +336,7 @@ class Pools:
     def lacks_wan_join(self) -> bool:
         """Return whether this primary server knows a datacenter only from its disk.
 
-        A datacenter in an area's ``RetryJoin`` is also known from snapshots.
+        A datacenter in a declared area's ``retry_join`` is also known from its files.
         """
         config = self.next_config
         in_areas = _live_datacenters(self.retrying_area_pools())

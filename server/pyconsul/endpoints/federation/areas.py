@@ -87,9 +87,19 @@ def remembered_servers(state: StateStore, area_id: str) -> list[str]:
 def has_learned_servers(state: StateStore, area_id: str) -> bool:
     """Return whether this cluster wrote those addresses, and did not restore them."""
     row = state.get_key(SERVERS_PREFIX + area_id)
+    return row is not None and row.record.modify_index > _restore_index(state)
+
+
+def has_created(state: StateStore, area: Area) -> bool:
+    """Return whether this cluster created an area, and did not restore it."""
+    row = state.get_key(PREFIX + area.peer_datacenter)
+    # An update of UseTLS rewrites the record, but does not confirm its RetryJoin.
+    return row is not None and row.record.create_index > _restore_index(state)
+
+
+def _restore_index(state: StateStore) -> int:
     restore = state.table(SYSTEM_METADATA).find(identity.RESTORE_ID)
-    restored_at = restore["ModifyIndex"] if restore else 0
-    return row is not None and row.record.modify_index > restored_at
+    return restore["ModifyIndex"] if restore else 0
 
 
 def area_entry(area: Area) -> DirEntry:
