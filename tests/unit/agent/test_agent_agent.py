@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import json
 import os
 import threading
 from dataclasses import replace as with_changes
@@ -453,20 +452,20 @@ def test_a_restarted_agent_removes_only_a_services_own_sidecar(tmp_path: Path) -
     asyncio.run(run())
 
 
-def test_only_a_stored_native_service_can_lack_a_port(tmp_path: Path) -> None:
+def test_only_a_stored_native_service_can_lack_a_port(
+    tmp_path: Path, monkeypatch
+) -> None:
     async def run() -> None:
         config = with_changes(CONFIG, data_dir=str(tmp_path))
         agent, _ = agent_of(config)
         native = ServiceDefinition(name="a", connect=ConnectDefinition(native=True))
         with pytest.raises(ConsulError, match="Port or SocketPath must be set"):
             await agent.register_service(native, "", replace_checks=False)
-        await agent.register_service(
-            replace(native, port=4242), "", replace_checks=False
-        )
-        [file] = (tmp_path / "services").iterdir()
-        stored = json.loads(file.read_text())
-        stored["Service"]["Port"] = 0
-        file.write_text(json.dumps(stored))
+        with monkeypatch.context() as earlier:
+            earlier.setattr(
+                "pyconsul.agent.local.records.native_problems", lambda *_, **__: []
+            )
+            await agent.register_service(native, "", replace_checks=False)
         again, _ = agent_of(config)
         again.load(config)
         assert again.services()["a"].port == 0
