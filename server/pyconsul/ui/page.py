@@ -51,11 +51,13 @@ class TemplateResponse:
     """A page response that is rendered from an HTML template.
 
     ``make`` returns the template's context and is called in the UI's worker thread.
+    Only the response to a form can have ``cookies``, which work as in ``Redirect``.
     """
 
     template: str
     make: Callable[[], Mapping[str, Any]]
     status: int = 200
+    cookies: Mapping[str, str] = field(default_factory=dict[str, str])
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 import gzip
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from hashlib import blake2b
 from importlib import import_module
@@ -71,6 +71,7 @@ class Rendered:
     body: bytes
     gzipped: bytes
     has_form: bool
+    cookies: Mapping[str, str] = field(default_factory=dict[str, str])
 
 
 class TimedLoader(FunctionLoader):
@@ -197,7 +198,7 @@ class Library:
         body = body.replace(_TIME_MARK.encode(), clock(time()).encode())
         has_form = CSRF_PLACEHOLDER.encode() in body
         packed = b"" if has_form else gzip.compress(body, 5, mtime=0)
-        return Rendered(shown.status, index, body, packed, has_form)
+        return Rendered(shown.status, index, body, packed, has_form, shown.cookies)
 
 
 _BLANKS = re.compile(r"(<(textarea|pre)\b.*?</\2>)|\n\s*\n", re.DOTALL)

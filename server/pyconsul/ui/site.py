@@ -233,6 +233,8 @@ def _to_response(request: Request, made: PageContent, visit: PageRequest) -> Res
         headers = _PAGE_HEADERS + header_line("Content-Disposition", name)
         return Response(200, made.data, kind, headers)
     headers = _PAGE_HEADERS + header_line("ETag", f'"{made.index}"')
+    for name, value in made.cookies.items():
+        headers += set_cookie(request, name, value)
     if not made.has_form:
         if not accepts_gzip(request):
             return Response(made.status, made.body, HTML, headers)

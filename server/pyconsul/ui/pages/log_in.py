@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
+from dataclasses import replace
 
 from pyconsul.acl.permissions import NO_DATA, authenticated
 from pyconsul.types.acl import ACLAuthMethodListStub
-from pyconsul.types.errors import ConsulError, PermissionDeniedError
+from pyconsul.types.errors import ConsulError, PermissionDeniedError, is_acl_not_found
 from pyconsul.ui.cookies import SSO_SESSION, THEME, TOKEN
 from pyconsul.ui.forms import Form
 from pyconsul.ui.page import Outcome, Page, PageRequest, Redirect, TemplateResponse
@@ -62,7 +62,7 @@ async def act(visit: PageRequest, form: Form) -> Outcome:
         return Redirect(next_page.address, {THEME: form.get("theme")})
     token = form.get("token").strip()
     if not token:
-        return Redirect(next_page.address, await _log_out(visit))
+        return await _log_out(visit, form.get("next"))
     visit.token = token
     try:
         await visit.read("ACL.TokenRead", token_id=token, token_id_type="secret")
@@ -75,19 +75,35 @@ async def act(visit: PageRequest, form: Form) -> Outcome:
     return Redirect(next_page.address, {TOKEN: token})
 
 
-async def _log_out(visit: PageRequest) -> dict[str, str]:
-    """Delete the token if single sign-on created it; return the cookies to clear."""
-    accessor_id = visit.cookie(SSO_SESSION)
-    if not accessor_id:
-        return {TOKEN: ""}
-    with suppress(ConsulError):  # The token might have expired.
+async def _log_out(visit: PageRequest, next_page: str) -> Outcome:
+    """Clear the cookies, and delete the token if single sign-on created it."""
+    if not (accessor_id := visit.cookie(SSO_SESSION)):
+        return Redirect(next_address(next_page), {TOKEN: ""})
+    cleared = {TOKEN: "", SSO_SESSION: ""}
+    try:
+        await _delete_token(visit, accessor_id)
+    except ConsulError as error:
+        visit.token, visit.logged_in = "", False
+        message = (
+            f"This browser is logged out, but the token {accessor_id} could not be "
+            f"deleted: {error}. It stays valid until it expires or is deleted."
+        )
+        shown = await login_page(visit, next_page, message, 500)
+        return replace(shown, cookies=cleared)
+    return Redirect(next_address(next_page), cleared)
+
+
+async def _delete_token(visit: PageRequest, accessor_id: str) -> None:
+    try:
         response = await visit.read(
             "ACL.TokenRead", token_id=visit.token, token_id_type="secret"
         )
         # The user might have entered another token since then.
         if response.token is not None and response.token.accessor_id == accessor_id:
             await visit.write("ACL.Logout")
-    return {TOKEN: "", SSO_SESSION: ""}
+    except PermissionDeniedError as error:
+        if not is_acl_not_found(error):  # The token might have expired.
+            raise
 
 
 async def colours(visit: PageRequest) -> Outcome:
