@@ -1,5 +1,6 @@
 """Each signer issues valid certificates from CAs that OpenSSL has created."""
 
+import os
 import shutil
 import ssl
 import subprocess
@@ -237,3 +238,30 @@ def test_the_command_refuses_exactly_the_names_that_openssl_rejects(
     else:
         (tmp_path / "leaf.pem").write_text(by_command(ca, key)[0])
         openssl(tmp_path, verify)
+
+
+@pytest.mark.parametrize(
+    ("extensions", "rejected"),
+    [
+        ("basicConstraints=CA:TRUE", ""),
+        ("basicConstraints=CA:FALSE", "server client cli"),
+        ("basicConstraints=CA:TRUE keyUsage=digitalSignature", "server client cli"),
+        ("basicConstraints=CA:TRUE extendedKeyUsage=clientAuth", "server"),
+    ],
+)
+def test_only_a_certificate_that_agents_accept_is_saved(
+    run, tmp_path, monkeypatch, extensions, rejected
+):
+    monkeypatch.chdir(tmp_path)
+    command = (
+        "req -x509 -newkey ed25519 -nodes -subj /CN=CA"
+    )
+    added = [word for one in extensions.split() for word in ("-addext", one)]
+    openssl(tmp_path, f"{command} -config {os.devnull} -keyout key -out ca", *added)
+    for kind in ("server", "client", "cli"):
+        status, _, error = run(
+            "tls", "cert", "create", f"-{kind}", "-ca=ca", "-key=key"
+        )
+        is_rejected = kind in rejected.split()
+        assert (status, "would reject" in error) == (is_rejected, is_rejected), error
+        assert len([*tmp_path.glob(f"dc1-{kind}-*")]) == (0 if is_rejected else 2)

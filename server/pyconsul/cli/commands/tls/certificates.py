@@ -5,7 +5,9 @@ Subject names and extensions match those that ``consul tls`` generates.
 
 from __future__ import annotations
 
+import contextlib
 import ipaddress
+import ssl
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
@@ -17,6 +19,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from pyconsul.mesh.certificates import PrivateKey, key_pem, read_any_key
+from pyconsul.net.tls import IssuedCertificate, TlsFiles
 from pyconsul_support.system.x509_signing import EdwardsKey, extensions_of, sign
 
 DEFAULT_COMMON_NAME = "Consul Agent CA"
@@ -109,8 +112,8 @@ def issue_certificate(
 ) -> PemPair:
     """Issue a certificate of the given ``kind``: server, client or cli.
 
-    Raises ``ValueError`` if a name or address is invalid, if the CA has expired, or if
-    its name constraints exclude one of the names.
+    Raises ``ValueError`` if a name or address is invalid, or if an agent that trusts
+    the CA would reject the certificate.
     """
     key = ec.generate_private_key(ec.SECP256R1())
     name = f"{kind}.{datacenter}.{domain}"
@@ -127,7 +130,35 @@ def issue_certificate(
         builder = builder.add_extension(
             x509.ExtendedKeyUsage(_USAGES[kind]), critical=False
         )
-    return _pair(sign(builder, authority.key, authority.certificate), key)
+    pair = _pair(sign(builder, authority.key, authority.certificate), key)
+    try:
+        _handshake(pair, authority.certificate, is_server=kind == "server")
+    except OSError as error:
+        reason = getattr(error, "verify_message", error)
+        raise ValueError(
+            f"an agent would reject a certificate of this CA: {reason}"
+        ) from None
+    return pair
+
+
+def _handshake(pair: PemPair, ca: x509.Certificate, *, is_server: bool) -> None:
+    """Present a certificate to the RPC port's TLS code; raises ``OSError``."""
+    files = TlsFiles(
+        verify_incoming=True,
+        made=IssuedCertificate(pair.certificate.decode(), pair.key.decode()),
+        roots=ca.public_bytes(serialization.Encoding.PEM).decode(),
+    )
+    dialing = files.client_context()
+    if not is_server:
+        dialing.verify_mode = ssl.CERT_NONE  # Its CA may be limited to clients.
+    to_client, to_server = ssl.MemoryBIO(), ssl.MemoryBIO()
+    client = dialing.wrap_bio(to_client, to_server)
+    server = files.server_context().wrap_bio(to_server, to_client, server_side=True)
+    while True:
+        with contextlib.suppress(ssl.SSLWantReadError):
+            client.do_handshake()
+        with contextlib.suppress(ssl.SSLWantReadError):
+            return server.do_handshake()
 
 
 def _check_can_sign(
