@@ -6,9 +6,8 @@ from collections import defaultdict
 
 import msgspec
 
-from pyconsul.cli.agent_client import AgentClient
+from pyconsul.cli.agent_client import AgentClient, AgentResponse
 from pyconsul.cli.errors import CommandError
-from pyconsul.cli.override_calls import note
 from pyconsul.types.errors import is_unknown_method
 from pyconsul_client.blocking.trust import Trust, trust_of
 from pyconsul_client.records import HealthCheck, Override, ServiceEntry
@@ -27,7 +26,13 @@ class Drainable:
     def __init__(self, client: AgentClient, node: str) -> None:
         self._client = client
         self._node = node
-        self._has_warned = False
+
+    def check_visible(self, listing: AgentResponse) -> None:
+        """Raise CommandError if ACLs have filtered the list of the node's services."""
+        what = f"services of the node {self._node}"
+        _require_complete(
+            listing, what, "service:read on them, unless you pass -service"
+        )
 
     def check(self, service: str) -> None:
         """Raise CommandError if the node has the service's last serving instance."""
@@ -63,19 +68,13 @@ class Drainable:
             )
 
     def _entries(self, kind: str, service: str) -> list[ServiceEntry]:
-        """Return all instances or proxies of a service, or none if ACLs hide any."""
+        """Return all instances or proxies of a service."""
         path = f"/v1/health/{kind}/{service}"
         reply = self._client.get(path, failing=f"cannot read {service}")
-        if trust_of(path, reply.headers, reply.body) is Trust.COMPLETE:
-            return msgspec.convert(reply.records(), list[ServiceEntry])
-        if not self._has_warned:
-            self._has_warned = True
-            note(
-                f"Warning: ACLs hide instances or sidecars of {service}, so -drainable "
-                "cannot protect them. The token needs node:read on all their nodes, "
-                "and service:read on the sidecars."
-            )
-        return []
+        what = "instances" if kind == "service" else "sidecars"
+        advice = "node:read on all their nodes, and service:read on the sidecars"
+        _require_complete(reply, f"{what} of {service}", advice)
+        return msgspec.convert(reply.records(), list[ServiceEntry])
 
     def _rules(self, service: str) -> list[Override]:
         query, failing = {"service": service}, "cannot read the overrides"
@@ -86,3 +85,11 @@ class Drainable:
                 return []
             raise
         return msgspec.convert(rules, list[Override])
+
+
+def _require_complete(reply: AgentResponse, what: str, permissions: str) -> None:
+    if trust_of("", reply.headers, reply.body) is not Trust.COMPLETE:
+        raise CommandError(
+            f"ACLs hide {what}, so -drainable cannot protect them",
+            f"The token needs {permissions}.",
+        )
