@@ -99,7 +99,7 @@ def test_take_backups_and_restore_one(dc):
 def test_the_admin_environment_stops_no_other_host(dc):
     before = dc.on_each(INVOCATION)
     assert "another host" in dc.run("fails pyconsul leave")
-    assert "Node: s1 at 10.0.0.1:8501\nWarning" in dc.run("pyconsul reload")
+    assert "another host" in dc.run("fails pyconsul reload")
     dc.run("ssh root@10.0.0.2 mkdir shops; scp -r shops/keep root@10.0.0.2:shops/")
     local, _ = maintenance("Administer the local agent")
     output = dc.hosts["s2"].run(f". shops/keep/env.sh; fails pyconsul leave\n{local}")

@@ -10,7 +10,6 @@ import contextlib
 import os
 import sys
 from collections.abc import Iterable, Mapping
-from functools import cached_property
 from typing import TYPE_CHECKING, cast
 
 from pyconsul.cli.agent_client import AgentClient, AgentResponse, Record
@@ -75,8 +74,13 @@ class TargetAgent:
 
     def reject_arbitrary_server(self, failing: str) -> None:
         """Raise ``CommandError`` if only ``env.sh`` has selected another host."""
-        if self._is_arbitrary_server:
-            address = self._environ[CLUSTER_ADDRESS]
+        address = self._environ.get(CLUSTER_ADDRESS)
+        if (
+            address
+            and address == self._environ.get("CONSUL_HTTP_ADDR")
+            and not self._flags.text("http-addr")
+            and not _is_this_host(self.client().host)
+        ):
             raise CommandError(
                 f"{failing}: env.sh points to another host, {address}. {_USE_LOCAL} "
                 "For a remote server, pass -http-addr=https://ADDRESS:8501."
@@ -92,7 +96,7 @@ class TargetAgent:
     ) -> AgentResponse:
         """Send the command's request."""
         # Existing scripts get the same output as from Consul, also on stderr.
-        if sys.stderr.isatty() or self._directory or self._is_arbitrary_server:
+        if sys.stderr.isatty() or self._directory:
             self._node = self._describe()  # An agent that has left cannot be queried.
         try:
             return self.client(tokens).put(path, query, failing=failing)
@@ -106,18 +110,6 @@ class TargetAgent:
         if self._node:
             sys.stdout.flush()
             print(printable(f"Node: {self._node}"), file=sys.stderr)
-        if self._is_arbitrary_server:
-            print(f"Warning: that is another host. {_USE_LOCAL}", file=sys.stderr)
-
-    @cached_property
-    def _is_arbitrary_server(self) -> bool:
-        address = self._environ.get(CLUSTER_ADDRESS)
-        return (
-            bool(address)
-            and address == self._environ.get("CONSUL_HTTP_ADDR")
-            and not self._flags.text("http-addr")
-            and not _is_this_host(self.client().host)
-        )
 
     def _remedy(self, error: CommandError, token: str) -> str:
         is_denied = error.status == 403

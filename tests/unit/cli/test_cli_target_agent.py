@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from pyconsul_client.override_names import maint_rule_name
+
 REMOTE = "192.0.2.1"
 
 
@@ -38,6 +40,24 @@ def test_only_an_explicit_address_stops_another_host(agent, run, load_env, monke
     assert run("leave", f"-http-addr=https://{REMOTE}:8501") == done
     monkeypatch.setenv("CONSUL_HTTP_ADDR", "https://192.0.2.2:8501")
     assert run("leave") == done
+
+
+@pytest.mark.parametrize(
+    "words", ["reload", "maint -enable", "maint -disable", "maint"]
+)
+def test_the_environment_selects_no_other_host(agent, run, load_env, words):
+    load_env(REMOTE)
+    status, _, error = run(*words.split())
+    assert (status, "points to another host" in error, agent.asked) == (1, True, [])
+
+
+def test_an_address_or_a_node_selects_another_host(agent, run, load_env):
+    load_env(REMOTE)
+    for words in "reload", "maint -enable":
+        assert run(*words.split(), f"-http-addr=https://{REMOTE}:8501")[0] == 0
+    agent.answer("GET /v1/catalog/node/n2", {"Node": {"Node": "n2"}})
+    agent.answer(f"PUT /v1/override/{maint_rule_name('n2', '')}", {})
+    assert run("maint", "-enable", "-node=n2")[::2] == (0, "")
 
 
 def test_the_environment_still_stops_a_server_on_this_host(run, load_env):

@@ -74,6 +74,7 @@ def _maint(flags: Flags) -> int:
         except CommandError as error:
             # The message can quote names from registrations.
             raise CommandError(printable(error.message), error.advice) from None
+    agent.reject_arbitrary_server("Error selecting the agent")
     if not enable and not disable:
         return _show(agent, flags)
     query = {"enable": "true" if enable else "false"} | query_of(flags, "reason")

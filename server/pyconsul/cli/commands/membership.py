@@ -217,6 +217,7 @@ def _force_leave(flags: Flags) -> int:
 )
 def _reload(flags: Flags) -> int:
     agent = TargetAgent(flags)
+    agent.reject_arbitrary_server("Error reloading")
     agent.put("/v1/agent/reload", {}, failing="Error reloading")
     line("Configuration reload triggered")
     agent.report_node()
