@@ -99,7 +99,7 @@ class KeyringResponse(Record, frozen=True, kw_only=True):
     num_nodes: int = 0
     error: str = ""
     skipped: str = ""
-    """Why the operation has left out this datacenter, which is not a failure."""
+    """Why the operation has left out this datacenter."""
 
 
 class LogRulesStatus(Record, frozen=True, kw_only=True):

@@ -107,7 +107,7 @@ def test_a_command_that_lists_has_a_format(command: str) -> None:
         ("catalog services", "catalog/services", {"w": ["b", "a"]}, {"w": ["a", "b"]}),
         ("config list -kind=k", "config/k", NODES, NODES),
         ("info", "agent/self", {"Stats": {"raft": {"term": "2"}}}, None),
-        ("keyring -list", "operator/keyring", [{"Keys": {"k": 1}}], None),
+        ("keyring -list", "operator/keyring?without=%2A", [{"Keys": {"k": 1}}], None),
         ("kv get -keys", "kv/?keys&separator=/", ["a"], None),
         ("kv get -recurse", "kv/?recurse", KEYS, None),
         ("maint", "agent/checks", {**CHECKS, "web": {}}, list(CHECKS.values())),

@@ -32,10 +32,36 @@ def test_a_key_is_removed_without_a_dead_peer_that_is_no_longer_a_member(
         remove = ["keyring", address, f"-remove={spare}"]
         assert main(remove) == 1
         assert "add -without=dc3" in capsys.readouterr().err
-        assert spare in str(hub.request("GET", KEYRING))
+        for flag, status in (
+            ("-format=json", 1),
+            ("-without=dc3", 0),
+            ("-local-only", 0),
+        ):
+            assert main(["keyring", address, "-list", flag]) == status
+            out, error = capsys.readouterr()
+            assert (spare in out, "lacks keys of dc3" in error) == (True, bool(status))
         assert main([*remove, "-without=dc2,dc3"]) == 0
         assert "dc3 was left out: it is unreachable" in capsys.readouterr().err
-        assert spare not in str(hub.request("GET", KEYRING))
+        assert spare not in str(hub.request("GET", f"{KEYRING}?local-only=true"))
+
+
+def test_a_peer_with_another_key_must_be_named(capsys) -> None:
+    own, other, spare = (letter * 21 + "A==" for letter in "ABC")
+    with (
+        run_agent(name="n1", settings={"encrypt": own}) as hub,
+        run_agent(name="n3", settings={"datacenter": "dc3", "encrypt": other}) as third,
+    ):
+        third.request("POST", AREA, {"PeerDatacenter": "dc1"})
+        area = hub.request("POST", AREA, {"PeerDatacenter": "dc3"})["ID"]
+        hub.request(
+            "PUT", f"{AREA}/{area}/join", [f"127.0.0.1:{third.ports['server']}"]
+        )
+        keyring = ["keyring", f"-http-addr={hub.address}"]
+        assert main([*keyring, f"-install={spare}"]) == 1
+        assert "The change left out dc3" in capsys.readouterr().err
+        assert main([*keyring, "-list"]) == 0
+        assert spare in capsys.readouterr().out
+        assert main([*keyring, f"-use={spare}", "-without=dc3"]) == 0
 
 
 def test_a_change_warns_about_the_failed_members_that_the_token_can_see(capsys) -> None:

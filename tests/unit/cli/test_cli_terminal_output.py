@@ -67,7 +67,7 @@ def terminal(run: Any, monkeypatch: pytest.MonkeyPatch) -> None:
         ("config read -kind=k -name=n", "config/k/n", {"Name": EVIL}, 3),
         ("health x", "health/service/x", [INSTANCE], 2),
         ("info", "agent/self", {"Stats": {EVIL: {EVIL: EVIL}}}, 2),
-        ("keyring -list", "operator/keyring", [POOL], 5),
+        ("keyring -list", "operator/keyring?without=%2A", [POOL], 5),
         ("kv export", "kv/?recurse", [KEY], 7),
         ("kv get -detailed k", "kv/k", [KEY], 7),
         ("kv get -keys", "kv/?keys&separator=/", [EVIL], 1),

@@ -254,8 +254,13 @@ def test_keys_are_listed_and_failures_told() -> None:
     text = "1/2 nodes reported success"
     partly = KeyringResponse(wan=True, keys={"a": 1}, num_nodes=2, error=text)
     caller.answers["Internal.KeyringOperation"] = [partly]
-    assert json.loads(ask(caller, "GET", path).body)[0]["Error"] == text
+    assert json.loads(ask(caller, "GET", path, "without=*").body)[0]["Error"] == text
+    refused(500, text, caller, "GET", path)
     refused(500, text, caller, "DELETE", path, "", b'{"Key": "abc"}')
+    down = KeyringResponse(datacenter="dc2", error="No path to datacenter")
+    caller.answers["Internal.KeyringOperation"] = [good, down]
+    refused(500, "dc2 (LAN) error: No path", caller, "GET", path, "without=dc3")
+    assert ask(caller, "GET", path, "without=dc3,dc2").status == 200
 
 
 @pytest.mark.parametrize(

@@ -37,6 +37,8 @@ _CHANGES = {
     "Usage: pyconsul keyring [options]\n\n"
     "  Lists the gossip encryption keys, or installs, activates or removes a key on\n"
     "  every member. Specify exactly one action.\n\n"
+    "  If a datacenter is unreachable or left out, the command handles the others\n"
+    "  and exits with status 1, unless -without names that datacenter.\n\n"
     "  A failed member misses a change. The command warns about the failed members\n"
     "  that the agent knows and on which the token has node:read.",
     Flag("install", "Install this key on every member."),
@@ -55,8 +57,8 @@ _CHANGES = {
     Flag("use", "Make this installed key the primary key on every member."),
     Flag(
         "without",
-        "Leave these datacenters behind network areas out of a change if they are "
-        "unreachable. Separate the names with commas.",
+        "Succeed even if these datacenters are unreachable or left out. A change can "
+        "leave out only those behind network areas. Separate the names with commas.",
     ),
     listing=True,
 )
@@ -82,28 +84,57 @@ def _keyring(flags: Flags) -> int:
     query = {"relay-factor": str(relays)} if relays else {}
     if local_only:
         query["local-only"] = "true"
-    if without := flags.text("without"):
-        query["without"] = without
     client = AgentClient(flags)
-    if action in _LISTS:
-        text, field = _LISTS[action]
-        if wants_json(flags):
-            return print_json(client.get(_PATH, query, failing="error").records())
+    run = _list if action in _LISTS else _change
+    accepted = flags.text("without").split(",")
+    incomplete = {
+        str(pool.get("Datacenter"))
+        for pool in run(client, flags, action, query)
+        if pool.get("Error") or pool.get("Skipped")
+    }
+    if names := sorted(incomplete.difference(accepted)):
+        sys.stdout.flush()
+        what = "The list lacks keys of" if action in _LISTS else "The change left out"
+        text = f"{what} {_some(names)}. To accept that, name them in -without."
+        raise CommandError(printable(text))
+    return 0
+
+
+def _list(
+    client: AgentClient, flags: Flags, action: str, query: dict[str, str]
+) -> list[Record]:
+    """Print the keys of the pools that respond, and return all pools."""
+    text, field = _LISTS[action]
+    if not flags.switch("local-only"):
+        query = query | {"without": "*"}
+    if not (as_json := wants_json(flags)):
         line(f"==> {text}")
-        pools = client.get(_PATH, query, failing="error").records()
+    pools = client.get(_PATH, query, failing="error").records()
+    if as_json:
+        print_json(pools)
+    else:
         for pool in pools:
             _show(pool, field, own=pools[0].get("Datacenter"))
-        return 0
+    return pools
+
+
+def _change(
+    client: AgentClient, flags: Flags, action: str, query: dict[str, str]
+) -> list[Record]:
+    """Make a change, and return the datacenters that it has left out."""
     text, method = _CHANGES[action]
+    if without := flags.text("without"):
+        query = query | {"without": without}
     line(f"==> {text}")
     body = json.dumps({"Key": flags.text(action)}).encode()
     response = client.send(method, _PATH, query, body, failing="error")
-    for pool in response.records() if response.body else ():
+    skipped = response.records() if response.body else []
+    for pool in skipped:
         name, reason = pool.get("Datacenter"), pool.get("Skipped")
         print(f"Warning: {name} was left out: {reason}", file=sys.stderr)
     if failed := _failed_members(client):
         print(printable(_MISSED.format(_some(failed))), file=sys.stderr)
-    return 0
+    return skipped
 
 
 def _failed_members(client: AgentClient) -> list[str]:

@@ -45,8 +45,11 @@ def add_routes(routes: Routes) -> None:
     """
     GET /v1/operator/keyring
     Lists the [gossip encryption keys](how-to/secure/gossip-encryption.md) of all pools,
-    with the number of members that have each key.
+    with the number of members that have each key. It fails if a datacenter is
+    unreachable.
     ?local-only: `true` queries only this datacenter.
+    ?without: Datacenters that may be unreachable, separated by commas, or `*` for all.
+        Their entries then have an `Error`.
     Shared: relay-factor
     Example: /v1/operator/keyring
 
@@ -91,33 +94,27 @@ def keyring(request: Request) -> HandlerResult:
         raise BadRequestError(
             "Invalid use of local-only: local-only can only be set for list requests"
         )
-    without = "" if operation == "list" else request.query.get("without")
+    without = [name for name in request.query.get("without").split(",") if name]
     args = KeyringRequest(
         operation=operation,
         key=key,
         relay_factor=relays,
         local_only=local_only,
-        without=[name for name in without.split(",") if name],
+        without=[] if operation == "list" else without,
         token=token_of(request),
     )
 
     def done(reply: Reply) -> Response:
         responses: list[KeyringResponse] = reply.value
         own = request.app.options.datacenter
-        if operation == "list":
-            # An unreachable datacenter reports its error inline, so other keys still
-            # show.
-            errors = problems(
-                [
-                    response
-                    for response in responses
-                    if not _is_remote_unreachable(response, own)
-                ],
-                own,
-            )
-        else:
-            errors = problems(responses, own)
-        if errors:
+        required = [
+            response
+            for response in responses
+            if operation != "list"
+            or {"*", response.datacenter}.isdisjoint(without)
+            or not _is_remote_unreachable(response, own)
+        ]
+        if errors := problems(required, own):
             errors += [
                 f"{response.datacenter} was left out: {response.skipped}"
                 for response in responses
