@@ -16,6 +16,7 @@ from pyconsul.state import identity
 from pyconsul.state.commands import SYSTEM_METADATA
 from pyconsul.state.snapshot import INDEX
 from pyconsul.state.snapshot_inspect import Record
+from pyconsul.types.kv.history import UndonePeriod
 
 COMMENT_BYTES = 320
 """The length of the comment. Go's gzip reader, and so Consul, accepts up to 511."""
@@ -42,14 +43,14 @@ class Lineage(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
 def read_lineage(records: Iterable[Record]) -> Lineage | None:
     """Read all records of a snapshot; return ``None`` if it has no datacenter ID."""
     newest: dict[str, tuple[int, str]] = {}
-    periods: dict[int, identity.UndonePeriod] = {}
+    periods: dict[int, UndonePeriod] = {}
     for record in records:
         if record.number not in (INDEX, SYSTEM_METADATA):
             continue
         entry: Any = as_map(record.body)
         name, index = str(entry.get("Key")), entry.get("Value")
         if record.number == INDEX and isinstance(index, int):
-            if period := identity.UndonePeriod.from_index_record(name, index):
+            if period := identity.from_undone_record(name, index):
                 periods[index] = period
             entry = identity.from_index_record(name, index) or {}
         if isinstance(written_at := entry.get("ModifyIndex"), int):

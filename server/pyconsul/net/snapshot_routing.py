@@ -26,7 +26,6 @@ from pyconsul.net.rpc.client_snapshots import STALE_RESTORE, require_server
 from pyconsul.net.rpc.snapshots import CHUNK_BYTES, FileSnapshot, SnapshotClient
 from pyconsul.raft.messages import Configuration
 from pyconsul.state.features import all_features, features_in_snapshot
-from pyconsul.state.identity import UndonePeriod
 from pyconsul.state.snapshot import (
     with_restore_id,
     with_undone_period,
@@ -50,6 +49,7 @@ from pyconsul.types.errors import (
     NoPathToDatacenterError,
 )
 from pyconsul.types.gomsgpack import MsgpackError, pack
+from pyconsul.types.kv.history import UndonePeriod
 from pyconsul.types.snapshots import SavedSnapshot, SnapshotReply, SnapshotRequest
 
 _log = logging.getLogger("server.snapshot")

@@ -8,11 +8,11 @@ pyconsul releases keep in their own snapshots. Of several values, the newest app
 from __future__ import annotations
 
 import re
-from typing import NamedTuple
 
 from pyconsul.state import commands
 from pyconsul.state.rules import session_checks
 from pyconsul.types.gomsgpack import Plain
+from pyconsul.types.kv.history import UndonePeriod
 
 DATACENTER_ID = "pyconsul-datacenter-id"
 RESTORE_ID = "pyconsul-restore-id"
@@ -23,32 +23,6 @@ PRIMARY = "pyconsul-primary"
 KEYS = (DATACENTER_ID, RESTORE_ID, STARTED_EMPTY, PRIMARY, session_checks.KEY)
 _UNDONE = "pyconsul-undone"
 _UNDONE_NAME = re.compile(_UNDONE + "=" + "/".join(["([0-9]{1,20})"] * 3))
-
-
-class UndonePeriod(NamedTuple):
-    """The time between a snapshot and its restore, whose writes are lost.
-
-    Times are in Unix nanoseconds. Each restore adds an index record, which every
-    release keeps as an ordinary index.
-    """
-
-    snapshot_index: int
-    snapshot_time: int
-    """0 if the archive does not have it."""
-    restore_time: int
-    restore_index: int
-
-    def to_index_record(self) -> Plain:
-        """Return the record that a restore appends to the snapshot."""
-        value = f"{self.snapshot_index}/{self.snapshot_time}/{self.restore_time}"
-        return to_index_record(_UNDONE, value, self.restore_index)
-
-    @classmethod
-    def from_index_record(cls, name: str, index: int) -> UndonePeriod | None:
-        """Return the period in an index record, or ``None`` for another index."""
-        if match := _UNDONE_NAME.fullmatch(name):
-            return cls(int(match[1]), int(match[2]), int(match[3]), index)
-        return None
 
 
 def set_command(key: str, value: str) -> bytes:
@@ -69,3 +43,16 @@ def from_index_record(name: str, index: int) -> Plain | None:
     if key not in KEYS:
         return None
     return {"Key": key, "Value": value, "CreateIndex": index, "ModifyIndex": index}
+
+
+def to_undone_record(period: UndonePeriod) -> Plain:
+    """Return the record for a period. Every release keeps it as an ordinary index."""
+    value = f"{period.snapshot_index}/{period.snapshot_time}/{period.restore_time}"
+    return to_index_record(_UNDONE, value, period.restore_index)
+
+
+def from_undone_record(name: str, index: int) -> UndonePeriod | None:
+    """Return the period in an index record, or ``None`` for another index."""
+    if match := _UNDONE_NAME.fullmatch(name):
+        return UndonePeriod(int(match[1]), int(match[2]), int(match[3]), index)
+    return None

@@ -48,6 +48,7 @@ from pyconsul.types.gomsgpack import (
     to_plain,
     unpack,
 )
+from pyconsul.types.kv.history import UndonePeriod
 from pyconsul.types.messages import Row
 from pyconsul.types.overrides.records import Override
 from pyconsul.types.records import DirEntry, HealthCheck, Node, NodeService
@@ -221,11 +222,11 @@ def with_restore_id(
 
 
 def with_undone_period(
-    chunks: Iterable[bytes], period: identity.UndonePeriod
+    chunks: Iterable[bytes], period: UndonePeriod
 ) -> Iterator[bytes]:
     """Add the period that a restore undoes to those that a ``state.bin`` has."""
     yield from chunks
-    yield _record(INDEX, period.to_index_record())
+    yield _record(INDEX, identity.to_undone_record(period))
 
 
 def without_skipped_records(chunks: Iterable[bytes]) -> Iterator[bytes]:
@@ -385,7 +386,7 @@ class _Loader:
         if entry := identity.from_index_record(name, value):
             self._identity_entry(entry)
             return
-        if period := identity.UndonePeriod.from_index_record(name, value):
+        if period := identity.from_undone_record(name, value):
             self._tables.kv.history.undone.append(period)
         if name.startswith(SERVICE):
             name = name.lower()

@@ -23,6 +23,7 @@ from pyconsul.state.snapshot_archive import (
 )
 from pyconsul.state.store import StateStore
 from pyconsul.types.gomsgpack import pack
+from pyconsul.types.kv.history import UndonePeriod
 from pyconsul_client.options import Options
 from pyconsul_support.runtime.logger import ToolLogger
 
@@ -36,7 +37,7 @@ def cluster(datacenter_id, restored=None, at=0):
     chunks = state.snapshot().chunks()
     if restored:
         saved, index = restored
-        period = identity.UndonePeriod(saved, 0, time.time_ns() + at * 10**9, index)
+        period = UndonePeriod(saved, 0, time.time_ns() + at * 10**9, index)
         chunks = with_undone_period(with_restore_id(chunks, "r", index), period)
     return b"".join(chunks)
 

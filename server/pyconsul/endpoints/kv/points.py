@@ -12,11 +12,10 @@ from math import inf
 from typing import NamedTuple
 
 from pyconsul.lib.cluster_clock import ClusterClock
-from pyconsul.state.identity import UndonePeriod
 from pyconsul.state.tables.kv_dates import JUMPS_MAX, ClockJump, Dating
 from pyconsul.types.errors import BadRequestError
 from pyconsul.types.gotime import time_text
-from pyconsul.types.kv.history import Point, PointQuery
+from pyconsul.types.kv.history import Point, PointQuery, UndonePeriod
 from pyconsul.types.records import CLOCK_TOLERANCE, Stamp
 
 

@@ -8,7 +8,6 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from pyconsul.state.identity import UndonePeriod
 from pyconsul.state.memdb.journal import Journal
 from pyconsul.state.memdb.key_encoding import to_byte_key
 from pyconsul.state.memdb.ordered import Chunk
@@ -27,7 +26,7 @@ from pyconsul.state.tables.kv_versions import (
 )
 from pyconsul.types.errors import CommandError, UnknownCommandError
 from pyconsul.types.gomsgpack import Plain, from_plain, to_plain
-from pyconsul.types.kv.history import HistoryCommand, Retention
+from pyconsul.types.kv.history import HistoryCommand, Retention, UndonePeriod
 from pyconsul.types.messages import Row
 from pyconsul.types.records import DirEntry, Stamp
 

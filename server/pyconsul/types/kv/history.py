@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 import msgspec
 
 from pyconsul.types.messages import QueryOptions, WriteOptions
@@ -36,6 +38,16 @@ class Point(Record, frozen=True, kw_only=True):
 
     index: int = 0
     time: int = 0
+
+
+class UndonePeriod(NamedTuple):
+    """The time between a snapshot and its restore, in Unix nanoseconds and indexes."""
+
+    snapshot_index: int
+    snapshot_time: int
+    """0 if the archive does not have it."""
+    restore_time: int
+    restore_index: int
 
 
 class RetentionRequest(WriteOptions, frozen=True, kw_only=True):
