@@ -141,7 +141,13 @@ def _validate_policies(config: AgentConfig) -> None:
     kind = "server" if config.server else "client"
     down = ("allow", "deny", "extend-cache", "async-cache")
     for name, known in (("default", ("allow", "deny")), ("down", down)):
-        policy = acl.get(f"{name}_policy") or config.raw.get(f"acl_{name}_policy")
+        key = f"{name}_policy"
+        policy = acl.get(key, config.raw.get(f"acl_{key}"))
+        if policy == "":  # A template's variable was probably unset.
+            raise StartError(
+                f"{'acl.' if key in acl else 'acl_'}{key} is empty; set it to "
+                f"{' or '.join(known)}, or remove the key"
+            )
         if policy and policy not in known:
             raise StartError(
                 f"Failed to start Consul {kind}: Unsupported {name} ACL policy: "

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, cast
@@ -10,7 +9,6 @@ from typing import Any, cast
 from pyconsul.config.audit import drop_unrecognized_audit
 from pyconsul.config.decode import decode
 from pyconsul.config.json_text import JsonTextError, loads
-from pyconsul.config.schema import SCHEMA
 from pyconsul.types.errors import ConfigError
 from pyconsul_support.platform.permissions import is_world_readable
 from pyconsul_support.system.encrypted_files import exposure_warning
@@ -31,7 +29,6 @@ def read_sources(
     A directory in ``paths`` is expanded to its files, in alphabetical order.
     """
     sources: list[dict[str, Any]] = []
-    originals = tuple(path for path in paths if path.endswith((".hcl", ".json")))
     for path in paths:
         if os.path.isdir(path):
             names = [os.path.join(path, name) for name in sorted(os.listdir(path))]
@@ -44,9 +41,7 @@ def read_sources(
         else:
             files = [path]
         for name in files:
-            # A shell pattern that names agent.hcl also names agent.hcl.bak.
-            is_named = name == path and not name.startswith(originals)
-            parsed = _read_file(name, config_format, warn, is_named=is_named)
+            parsed = _read_file(name, config_format, warn, is_named=name == path)
             if parsed is not None:
                 sources.append(parsed)
     return sources
@@ -68,7 +63,7 @@ def _read_file(
         raise ConfigError(f"config: {path} is larger than {MAX_FILE_SIZE} bytes")
     kind = config_format or os.path.splitext(path)[1].removeprefix(".").lower()
     if kind not in ("json", "hcl"):
-        if is_named and _has_settings(data):
+        if is_named:
             raise ConfigError(
                 f"file {path} has unknown extension; must be .hcl or .json, or config "
                 "format must be set"
@@ -89,17 +84,6 @@ def _read_file(
     for warning in filter(None, map(exposure_warning, secret + keys + secrets.files)):
         warn(warning)
     return parsed
-
-
-def _has_settings(data: bytes) -> bool:
-    """Return whether a file is JSON or HCL with at least one key of the agent."""
-    from pyconsul.config.hcl import parse_hcl
-
-    with contextlib.suppress(ConfigError, JsonTextError, ValueError):
-        text = decoded(data)
-        raw: Any = loads(text) if text.lstrip()[:1] == "{" else parse_hcl(text, "")
-        return any(key.lower() in SCHEMA.fields for key in raw)
-    return False
 
 
 def _has_secrets(parsed: Mapping[str, Any], external: set[str]) -> bool:

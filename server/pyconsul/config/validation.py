@@ -491,13 +491,6 @@ def warnings(fields: Fields, raw: Fields, expect: int) -> Iterator[str]:
     name: str = fields["node_name"]
     if problem := dns_name_error(name):
         yield f'Node name "{name}" will not be discoverable via DNS {problem}'
-    policy = raw.get("acl", {}).get("default_policy", raw.get("acl_default_policy"))
-    if (
-        policy == ""
-        and fields["acl_enabled"]
-        and fields["acl_default_policy"] != "deny"
-    ):
-        yield 'acl.default_policy is empty, which means "allow"; set "allow" or "deny"'
     if "acl_datacenter" in raw:
         yield (
             "The 'acl_datacenter' field is deprecated. Use the 'primary_datacenter' "

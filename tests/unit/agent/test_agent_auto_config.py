@@ -425,10 +425,11 @@ def test_a_name_stands_for_all_of_its_addresses():
     idle_time.run(act())
 
 
-def test_invalid_settings_are_rejected(tmp_path):
+@pytest.mark.parametrize("assertion", ["value.node ==", ""])
+def test_invalid_settings_are_rejected(tmp_path, assertion):
     with pytest.raises(ConfigError, match="without configuring TLS"):
         config_of({"data_dir": str(tmp_path), "auto_config": {"enabled": True}})
-    wrong = authorization(claim_assertions=["value.node =="])
+    wrong = authorization(claim_assertions=[assertion])
     config = config_of(
         {"data_dir": str(tmp_path), "server": True, "auto_config": wrong}
     )

@@ -80,10 +80,3 @@ def test_a_zero_that_has_always_worked_stays_literal():
     )
     assert result.check_update_interval == 0
     assert result.raft_trailing_logs == result.acl_token_ttl == 0
-
-
-@pytest.mark.parametrize("key", ["acl.default_policy", "acl_default_policy"])
-def test_an_empty_default_policy_is_named_because_it_allows_everything(key):
-    (warning,) = config({"acl.enabled": True, key: "deny"}, {key: ""}).warnings
-    assert "default_policy is empty" in warning
-    assert not config({key: ""}).warnings
