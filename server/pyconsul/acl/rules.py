@@ -1,7 +1,8 @@
 """The parser for ACL policy rules, with results cached by rule text.
 
 Rules are HCL 1 or the equivalent JSON, and keywords are case-insensitive. Unknown
-blocks and keys are ignored, as in Consul, because they may come from a later version.
+blocks and keys are ignored in stored rules, as in Consul. A write rejects them, because
+a misspelled ``deny`` rule would have no effect.
 """
 
 from __future__ import annotations
@@ -78,6 +79,12 @@ _KINDS: Final = frozenset(
     )
 )
 _ATTRIBUTES: Final = frozenset((*UNNAMED_RESOURCES, "policy", "intentions"))
+_KNOWN_KINDS: Final = _KINDS | {"identity", "identity_prefix"}
+"""Consul's policies and those of its Helm chart have ``identity`` rules, which apply
+only to the resource API.
+"""
+_KNOWN_FIELDS: Final = frozenset(("policy", "intentions", "sentinel"))
+_NAME_SHOWN: Final = 64
 _LEVELS: Final = {level.name.lower(): level for level in Level}
 
 
@@ -177,11 +184,6 @@ def _remember(text: str, rules: tuple[Rule, ...]) -> ParsedPolicy:
     return policy
 
 
-def unknown_keys(text: str) -> list[str]:
-    """Return the top-level blocks and keys that the parser ignores as unknown."""
-    return [name for name in hcl.loads(text, mixed=True) if name.lower() not in _KINDS]
-
-
 def check_enforceable(text: str, *, is_stored: bool = False) -> SlicedWork[None]:
     """Raise ``ConsulError`` if a new policy's rules are invalid or unenforceable.
 
@@ -196,6 +198,8 @@ def check_enforceable(text: str, *, is_stored: bool = False) -> SlicedWork[None]
             f'Failed to parse ACL rules: "{name}" blocks are a Consul Enterprise '
             "feature; move their rules to the top level of the policy"
         )
+    if not is_stored:
+        yield from for_each(_names(document), _check_name)
 
 
 def check_legacy(text: str, *, is_stored: bool = False) -> SlicedWork[None]:
@@ -203,8 +207,32 @@ def check_legacy(text: str, *, is_stored: bool = False) -> SlicedWork[None]:
     try:
         document = yield from load(text, is_stored=is_stored, is_written=True)
         _remember(text, (yield from rules_in(document)))
+        if not is_stored:
+            yield from for_each(_names(document), _check_name)
     except ConsulError as error:
         raise ConsulError(f"ACL rule compilation failed: {error}") from None
+
+
+def _names(document: Mapping[str, Any]) -> Iterator[tuple[str, frozenset[str]]]:
+    """Yield each keyword of valid rules, with the keywords that its place allows."""
+    for kind, given in document.items():
+        yield kind, _KNOWN_KINDS
+        if kind.lower().removesuffix("_prefix") in NAMED_RESOURCES:
+            for _, fields in blocks(kind, given):
+                yield from ((field, _KNOWN_FIELDS) for field in fields)
+
+
+def _check_name(item: tuple[str, frozenset[str]]) -> None:
+    name, known = item
+    if name.lower() in known:
+        return
+    from difflib import get_close_matches
+
+    name = name[:_NAME_SHOWN]
+    similar = get_close_matches(name.lower(), known, 1)
+    remedy = f'did you mean "{similar[0]}"?' if similar else "remove it"
+    what = "rule" if known is _KNOWN_KINDS else "field"
+    raise ConsulError(f'Failed to parse ACL rules: unknown {what} "{name}"; {remedy}')
 
 
 def has_conflict(text: str) -> SlicedWork[bool]:

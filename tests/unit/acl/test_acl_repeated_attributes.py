@@ -46,7 +46,7 @@ def test_only_new_rules_are_rejected(check, text):
         'key "a" { policy = "deny" } key "a" { policy = "write" }',
         'key { a { policy = "deny" } a { policy = "write" } }',
         '{"service": {"mesh": {"policy": "read"}, "mesh": {"policy": "write"}}}',
-        'note = "a" note = "b"',
+        'identity = "a" identity = "b"',
     ],
 )
 def test_repeated_blocks_and_equal_values_stay_valid(text):

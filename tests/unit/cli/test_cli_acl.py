@@ -348,14 +348,6 @@ def test_a_refusal_is_explained(agent: Any, run: Any) -> None:
     assert run("acl", "explain", "key") == (1, "", text)
 
 
-def test_a_misspelt_rule_is_told(agent: Any, run: Any) -> None:
-    agent.answer("PUT /v1/acl/policy", POLICY)
-    rules = 'kye "a" { policy = "read" } key_prefix "" { policy = "read" } acl = "read"'
-    status, _, err = run("acl", "policy", "create", "-name=p1", f"-rules={rules}")
-    assert status == 0
-    assert err == 'Warning: unknown rule "kye" is ignored\n'
-
-
 def test_every_append_flag_adds_to_its_list(
     agent: Any, run: Any, tmp_path: Any
 ) -> None:

@@ -26,6 +26,7 @@ from typed_docs import ROOT
 from pyconsul.acl import rules
 from pyconsul.cli.main import PYCONSUL
 from pyconsul.config.sources import parse_text
+from pyconsul.lib.timeslice import run_to_end
 from pyconsul_envconsul.cli import ENVCONSUL
 from pyconsul_envconsul.config import Settings
 from pyconsul_replicate.cli import REPLICATE
@@ -141,7 +142,7 @@ def test_data_has_the_keys_of_today(page: str, tmp_path: Path) -> None:
         language = info.partition(" ")[0]
         if language == "hcl" and section.startswith("ACL policy"):
             assert rules.parse(text)
-            assert rules.unknown_keys(text) == []
+            run_to_end(rules.check_enforceable(text))
         elif language == "hcl":
             settings_reader(page)(text, tmp_path / "settings.hcl")
         elif language == "jinja":

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
-from pyconsul.acl.rules import load, parse
+from pyconsul.acl.rules import check_enforceable, parse
 from pyconsul.config.model import AgentConfig
 from pyconsul.endpoints.acl.common import is_uuid
 from pyconsul.endpoints.acl.policies import check_policy_name
@@ -28,7 +28,7 @@ def first_tokens(config: AgentConfig) -> Iterator[InitialToken]:
                 raise ConsulError("secret has to be a UUID")
             parse(rules)
             if not _might_have_state(config):
-                run_to_end(load(rules, is_written=True))
+                run_to_end(check_enforceable(rules))
         except ConsulError as error:
             raise StartError(f"acl.first_tokens[{at}]: {error}") from None
         yield InitialToken(name, secret, rules)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from typing import cast
 
 from pyconsul.cli.agent_client import AgentClient, Record
@@ -70,31 +69,13 @@ def _rules(client: AgentClient, flags: Flags) -> str:
     text, source = flags.text("rules"), flags.text("from-token")
     failing = "Error loading rules: "
     if not source:
-        given = argument(text, failing) if text else ""
-        _warn_of_unknown(given)
-        return given
+        return argument(text, failing) if text else ""
     if text:
         raise CommandError(f"{failing}Cannot specify both -rules and -from-token")
     secret = flags.switch("token-secret")
     return translate_legacy_rules(
         legacy_token_rules(client, argument(source, failing).strip(), secret)
     )
-
-
-def _warn_of_unknown(text: str) -> None:
-    """Print a warning for each unknown rule name in the ACL rules ``text``.
-
-    Agents would silently ignore such rules.
-    """
-    from pyconsul.acl.rules import unknown_keys
-    from pyconsul_support.formats.hcl import HclError
-
-    try:
-        names = unknown_keys(text)
-    except HclError:  # The agent reports syntax errors.
-        return
-    for name in names:
-        sys.stderr.write(f'Warning: unknown rule "{name}" is ignored\n')
 
 
 def legacy_token_rules(client: AgentClient, token: str, by_secret: bool) -> str:
