@@ -119,10 +119,11 @@ _EXPLANATIONS = {
     ),
     ("registration", "script"): Explanation(
         "warning",
-        "Services can look healthy, because enable_script_checks is off and script "
-        "checks from the API are not loaded: {}",
-        "Define each check in a configuration file, register it with another type, or "
-        "remove it with PUT /v1/agent/check/deregister/ID. The agent's log lists all.",
+        "Script checks from the API do not run, because enable_script_checks is off: "
+        "{}",
+        "Define each check in a configuration file under the same ID, register it with "
+        "another type, or remove it with PUT /v1/agent/check/deregister/ID. The "
+        "agent's log lists all.",
     ),
     ("gossip", "key"): Explanation(
         "warning",

@@ -9,7 +9,7 @@ from restart_site import Site, finish
 CHECK = {"ID": "team", "Name": "t", "ServiceID": "web", "Args": ["true"]}
 
 
-def test_a_forbidden_check_stops_a_restart_and_is_named_after_a_start(tmp_path):
+def test_a_forbidden_check_stops_a_restart_and_is_critical_after_a_start(tmp_path):
     site = Site(tmp_path)
     client = site.client
     site.configure("scripts", {"enable_script_checks": True})
@@ -17,6 +17,10 @@ def test_a_forbidden_check_stops_a_restart_and_is_named_after_a_start(tmp_path):
     def findings():
         output = finish(site.command("doctor", "-format=json"))[1]
         return str(json.loads(output)["Checks"].get("anti-entropy"))
+
+    def status_in_catalog():
+        checks = client.get("/v1/health/checks/web")
+        return [check["Status"] for check in checks if check["CheckID"] == "team"]
 
     with closing(site.cluster):
         site.start()
@@ -28,9 +32,7 @@ def test_a_forbidden_check_stops_a_restart_and_is_named_after_a_start(tmp_path):
 
         client.kill()
         client.start()
-        polling.until(lambda: "from the API are not loaded: team." in findings())
-        assert {"team", "service:db"} & {*client.get("/v1/agent/checks")} == {
-            "service:db"
-        }
+        polling.until(lambda: "enable_script_checks is off: team." in findings())
+        polling.until(lambda: status_in_catalog() == ["critical"])
         client.put("/v1/agent/check/deregister/team")
-        assert "not loaded" not in findings()
+        assert ("is off" in findings(), status_in_catalog()) == (False, [])

@@ -147,10 +147,10 @@ class Registrations:
         self._configured_checks: set[str] = set()
         self._sidecars: set[str] = set()
         """The IDs of the services that were registered as a ``SidecarService``."""
-        self.forbidden_checks: dict[str, HealthCheck] = {}
-        """The script checks in ``data_dir`` that the configuration keeps from loading.
+        self.forbidden_checks: set[str] = set()
+        """The IDs of the stored script checks that the configuration forbids to run.
 
-        Their files stay until they are deregistered or replaced.
+        They are critical, and have neither a runner nor a definition in memory.
         """
         self._pending: list[NodeService] = []
         """The services that are being written to disk and are not registered yet."""
@@ -201,12 +201,19 @@ class Registrations:
     def reap(self, now: float) -> None:
         """Deregister each service that has a check that was critical for too long.
 
-        The limit is the check's ``DeregisterCriticalServiceAfter``.
+        The limit is the check's ``DeregisterCriticalServiceAfter``. A forbidden check
+        says nothing about its service, so neither it nor an alias of it counts.
         """
         gone: set[str] = set()
+        forbidden = filter(None, map(self.local.check, self.forbidden_checks))
+        unchecked = {check.service_id for check in forbidden}
         for check, seconds in self.local.critical_for(now):
             definition = self._definitions.get(check.check_id)
             if definition is None or not check.service_id:
+                continue
+            is_local = definition.alias_node in ("", self.node_name)
+            aliased = {"", definition.alias_service}  # Node checks also count.
+            if definition.kind == "alias" and is_local and aliased & unchecked:
                 continue
             limit = definition.deregister_critical_service_after
             if limit > 0 and seconds > max(limit, MINUTE) / SECOND:
@@ -261,10 +268,6 @@ class Registrations:
         """Return the local check with this ID, or ``None``."""
         return self.local.check(check_id)
 
-    def has_check(self, check_id: str) -> bool:
-        """Return whether a check is registered, even if it is not loaded."""
-        return self.check(check_id) is not None or check_id in self.forbidden_checks
-
     def on_local_change(self, callback: Callable[[], None]) -> Callable[[], None]:
         """Subscribe to local state changes; return the unsubscribe function."""
         return subscribe(self.local.on_change, callback)
@@ -289,7 +292,7 @@ class Registrations:
 
         Use a new object for each request.
         """
-        return RecordWrites(authz, LocalOwners(self.local, self.forbidden_checks))
+        return RecordWrites(authz, LocalOwners(self.local))
 
     def planned_records(
         self, definition: ServiceDefinition
@@ -395,7 +398,7 @@ class Registrations:
         else:
             self._sidecars.discard(service.id)
         named = {planned.check.check_id for planned in plan.checks}
-        for check in self._removable_checks(service.id) if replace_checks else ():
+        for check in self.local.checks_of(service.id) if replace_checks else ():
             if check.check_id not in named and not _maintenance(check):
                 self._remove_check(check.check_id)
         for planned in plan.checks:
@@ -414,18 +417,10 @@ class Registrations:
             self._check_tags.service_removed(removed_id)
             self._configured_services.discard(removed_id)
             self._sidecars.discard(removed_id)
-            for check in self._removable_checks(removed_id):
+            for check in self.local.checks_of(removed_id):
                 self._remove_check(check.check_id)
             self._token_origins.by_user.pop((StoredService, removed_id), None)
             self._store.drop_service(removed_id)
-
-    def _removable_checks(self, service_id: str) -> list[HealthCheck]:
-        """Return a service's checks, including those that are stored but not loaded."""
-        forbidden = self.forbidden_checks.values()
-        return [
-            *self.local.checks_of(service_id),
-            *(check for check in forbidden if check.service_id == service_id),
-        ]
 
     def _sidecar_ids(self, service_id: str) -> tuple[str, ...]:
         """Return a tuple with the ID of the sidecar to deregister along with a service.
@@ -517,7 +512,10 @@ class Registrations:
         ``configured`` is true if the check is defined in a configuration file.
         """
         check = plan.check
-        self.forbidden_checks.pop(check.check_id, None)
+        if check.check_id in self.forbidden_checks:
+            # It has no result, and its time as critical must not count for the new one.
+            self.forbidden_checks.remove(check.check_id)
+            self.local.remove_check(check.check_id)
         old = self.local.check(check.check_id)
         if old is not None:
             # Conflicts among the files are reported after all of them are loaded.
@@ -581,7 +579,7 @@ class Registrations:
         if runner is not None:
             runner.stop()
         self._definitions.pop(check_id, None)
-        self.forbidden_checks.pop(check_id, None)
+        self.forbidden_checks.discard(check_id)
         self._configured_checks.discard(check_id)
         self.exposed_checks.forget(check_id)
         self.local.remove_check(check_id)

@@ -5,12 +5,12 @@ For example, overwriting an instance of ``web`` requires ``service:write`` on ``
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 
 from pyconsul.acl.envoy_overrides import Overrides
 from pyconsul.acl.record_writes import RecordKey, RecordKind
 from pyconsul.agent.local.state import CONSUL_SERVICE_ID, LocalState
-from pyconsul.types.records import HealthCheck, NodeService
+from pyconsul.types.records import NodeService
 
 
 class LocalOwners:
@@ -22,10 +22,8 @@ class LocalOwners:
     overwrite or remove ``web-1`` in the catalog by registering ``WEB-1``.
     """
 
-    def __init__(self, local: LocalState, unloaded: Mapping[str, HealthCheck]) -> None:
-        """``unloaded`` has the checks that are registered but not in ``local``."""
+    def __init__(self, local: LocalState) -> None:
         self._local = local
-        self._unloaded = unloaded
 
     def owners(self, key: RecordKey) -> Collection[str]:
         """Return the names that decide ACL access to the local record ``key``.
@@ -57,7 +55,7 @@ class LocalOwners:
         return [entry.service for entry in services if entry.id.lower() == folded]
 
     def _service_ids(self, check_id: str) -> list[str]:
-        if check := self._local.check(check_id) or self._unloaded.get(check_id):
+        if check := self._local.check(check_id):
             return [check.service_id]
         folded, checks = check_id.lower(), self._local.checks().values()
         return [

@@ -182,10 +182,6 @@ class AgentApi(Protocol):
         """
         ...
 
-    def has_check(self, check_id: str) -> bool:
-        """Return whether a check is registered, even if it is not loaded."""
-        ...
-
     def deregister_check(self, check_id: str, token: str) -> Done:
         """Remove a check."""
         ...

@@ -47,7 +47,7 @@ class _Checks:
 
     def _require_write(self, authz: Authorizer, check_id: str) -> None:
         """Require write permission on a check's service, or its node if it has none."""
-        if not self._agent.has_check(check_id):
+        if self._agent.check(check_id) is None:
             raise UnknownCheckError(check_id)
         writes = self._agent.record_writes(authz)
         # Consul names the check's service even if the token cannot read it.
