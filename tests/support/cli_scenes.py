@@ -619,13 +619,9 @@ SCENES: dict[str, tuple[Step, ...]] = {
         Step(
             "connect ca set-config -config-file=ca.json -force-without-cross-signing",
             files={
-                "ca.json": '{"Provider": "consul", "Config": {"LeafCertTLT": "72h"}}'
+                "ca.json": '{"Provider": "consul", "Config": {"LeafCertTTL": "72h"}}'
             },
             out=("Configuration updated!",),
-            err=(
-                "Warning: unknown CA setting 'LeafCertTLT' is ignored;"
-                " did you mean LeafCertTTL?",
-            ),
         ),
         Step(
             "connect ca get-config",

@@ -1,8 +1,8 @@
 """Parsing and validation of the built-in CA provider's ``Config`` map.
 
 The map is stored as given. Keys can be in API form (``LeafCertTTL``) or file form
-(``leaf_cert_ttl``), and unknown keys are ignored. Limits and error messages match
-Consul 1.10.11.
+(``leaf_cert_ttl``). A write cannot add an unknown key, but stored ones are ignored.
+Limits and error messages match Consul 1.10.11.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ import msgspec
 
 from pyconsul.types.durations import HOUR, DurationError, format_duration
 from pyconsul.types.durations import parse_duration as parse
+from pyconsul.types.errors import BadRequestError
 from pyconsul_support.redaction import SecretStr, hide_secrets
 
 BUILT_IN = "consul"
@@ -46,7 +47,10 @@ _NAMES = (
     *("RootPKINamespace", "RootPKIPath"),
 )
 _BY_PLAIN_NAME = {name.lower(): name for name in _NAMES}
-_OTHER_NAMES = "Address", "AuthMethod", "ClusterID", "Namespace", "TestState", "Token"
+_OTHER_NAMES = (
+    *("Address", "AuthMethod", "ClusterID", "Namespace", "TestState", "Token"),
+    *("DeleteOnExit", "ExistingARN"),  # So that the error names their provider.
+)
 _KNOWN = _BY_PLAIN_NAME | {name.lower(): name for name in _OTHER_NAMES}
 _WORD_ENDS = re.compile("(?<=[a-z])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])")
 _SECRETS = ("privatekey", "token")
@@ -113,24 +117,19 @@ def with_api_names(config: Mapping[str, Any]) -> dict[str, Any]:
     return {_BY_PLAIN_NAME.get(_plain(name), name): config[name] for name in config}
 
 
-def unknown(config: Mapping[str, Any] | None) -> list[str]:
-    """Return a warning for each unknown key in a CA configuration.
-
-    Unknown keys are not errors, because Consul accepts them silently and its clients
-    can send settings that pyconsul does not support.
-    """
-    warnings: list[str] = []
-    for name in config or {}:
-        if _plain(name) in _KNOWN:
+def check_names(config: Mapping[str, Any], stored: Mapping[str, Any]) -> None:
+    """Raise ``BadRequestError`` for an unknown key that is new or has a new value."""
+    kept = plain_names(stored)
+    for name, value in config.items():
+        if _plain(name) in _KNOWN or kept.get(_plain(name)) == value:
             continue
-        text = f"unknown CA setting {name!r} is ignored"
+        remedy = "remove it"
         for near in get_close_matches(_plain(name), _KNOWN, 1):
             known = _KNOWN[near]
             if name.islower():  # the form used in configuration files
                 known = _WORD_ENDS.sub("_", known).lower()
-            text += f"; did you mean {known}?"
-        warnings.append(text)
-    return warnings
+            remedy = f"did you mean {known}?"
+        raise BadRequestError(f"unknown CA setting {name!r}; {remedy}")
 
 
 def plain_names(config: Mapping[str, Any]) -> dict[str, Any]:

@@ -130,22 +130,34 @@ def test_a_lack_of_descriptors_only_delays_the_first_root(monkeypatch) -> None:
     assert ca_manager._make_issuer is make_issuer
 
 
-def test_a_misspelt_setting_is_taken_and_the_log_warns(caplog: Any) -> None:
+def test_a_misspelt_setting_in_a_file_stops_only_a_new_ca(caplog: Any) -> None:
     async def main() -> None:
         misspelt = {"cluster_id": CLUSTER, "leaf_cert_tlt": "24h"}
-        cluster = Cluster(connect=ConnectOptions(enabled=True, ca_config=misspelt))
-        cluster.log.lead(True)
-        await ask(cluster, "GET roots")
-        wanted = {"Provider": "consul", "Config": {"LeafCertTLT": "48h"}}
-        assert await ask(cluster, "PUT configuration", wanted) == (200, "")
-        cluster.server.stop()
+        options = ConnectOptions(enabled=True, ca_config=misspelt)
+        new = Cluster(connect=options)
+        new.log.lead(True)
+        await asyncio.sleep(1)
+        assert new.server.ca.roots() == []
+        assert "did you mean leaf_cert_ttl?" in caplog.text
+        new.server.stop()
+
+        older = Cluster(connect=options)
+        with pytest.MonkeyPatch.context() as older_release:
+            older_release.setattr(ca_manager, "check_names", lambda *_: None)
+            older.log.lead(True)
+            await ask(older, "GET roots")
+        caplog.clear()
+        older.log.lead(False)
+        older.log.lead(True)
+        _, stored = await ask(older, "GET configuration")
+        assert stored["Config"]["leaf_cert_tlt"] == "24h"
+        stored["Config"]["LeafCertTTL"] = "48h"
+        assert await ask(older, "PUT configuration", stored) == (200, "")
+        await asyncio.sleep(1)
+        assert "unknown CA setting" not in caplog.text
+        older.server.stop()
 
     run(main)
-    said = [one.message for one in caplog.records if "did you mean" in one.message]
-    assert [text.rpartition(" ")[2] for text in said] == [
-        "leaf_cert_ttl?",
-        "LeafCertTTL?",
-    ]
 
 
 def test_other_settings_are_kept_as_given_and_the_root_stays() -> None:

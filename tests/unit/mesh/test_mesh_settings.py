@@ -10,12 +10,13 @@ from pyconsul.mesh.settings import (
     HIDDEN,
     Settings,
     SettingsError,
+    check_names,
     from_file,
     read_settings,
     redact_secrets,
-    unknown,
 )
 from pyconsul.types.durations import HOUR
+from pyconsul.types.errors import BadRequestError
 
 
 def test_a_new_cluster_keeps_what_files_say_beside_the_defaults() -> None:
@@ -37,16 +38,20 @@ def test_names_may_be_in_either_form() -> None:
     assert read_settings(None) == Settings()
 
 
-def test_a_misspelt_name_is_told_with_the_nearest_one_in_the_same_form() -> None:
+@pytest.mark.parametrize(
+    ("name", "remedy"),
+    [
+        ("LeafCertTLT", "did you mean LeafCertTTL"),
+        ("csr_max_per_secnd", "did you mean csr_max_per_second"),
+        ("qqq", "remove it"),
+    ],
+)
+def test_an_unknown_name_is_rejected_unless_stored(name: str, remedy: str) -> None:
     known = {"leaf_cert_ttl": 1, "RotationPeriod": 1, "cluster_id": 1, "Token": 1}
-    assert unknown(known) == unknown(None) == []
-    (go,), (file,), (other,) = (
-        unknown({name: 1}) for name in ("LeafCertTLT", "csr_max_per_secnd", "qqq")
-    )
-    assert "'LeafCertTLT'" in go
-    assert go.endswith("did you mean LeafCertTTL?")
-    assert file.endswith("did you mean csr_max_per_second?")
-    assert other.endswith("is ignored")
+    check_names(known | {name: 1}, {name: 1})
+    for stored in ({}, {name: 2}):
+        with pytest.raises(BadRequestError, match=f"'{name}'; {remedy}"):
+            check_names(known | {name: 1}, stored)
 
 
 @pytest.mark.parametrize(

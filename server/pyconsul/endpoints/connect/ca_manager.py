@@ -39,12 +39,12 @@ from pyconsul.mesh.settings import (
     BUILT_IN,
     Settings,
     SettingsError,
+    check_names,
     from_file,
     initial_state,
     plain_names,
     read_settings,
     restore_secrets,
-    unknown,
     with_api_names,
 )
 from pyconsul.state import commands
@@ -206,9 +206,11 @@ class CAManager:
         )
         await wait_for_mesh(self._server)
         given, stored = self._server.options.connect, self.config()
-        if stored is None:
-            _warn(given.ca_config)
-        elif self._active() and given.provider not in (BUILT_IN, stored.provider):
+        if (
+            stored
+            and self._active()
+            and given.provider not in (BUILT_IN, stored.provider)
+        ):
             _log.warning(
                 "connect.ca_provider has no effect, because the cluster already has a "
                 "CA; use 'pyconsul connect ca set-config' to change it: provider=%s",
@@ -270,6 +272,7 @@ class CAManager:
     def initial_config(self) -> CAConfiguration:
         """Return the CA configuration from the agent's config files."""
         given = self._server.options.connect
+        check_names(given.ca_config, {})
         config = from_file(given.ca_config)
         return CAConfiguration(
             cluster_id=self.configured_cluster_id() or str(uuid.uuid4()),
@@ -342,10 +345,10 @@ class CAManager:
                 modify_index=stored.modify_index,
             )
             settings = settings_of(wanted)
+            check_names(wanted.config or {}, stored.config or {})
             if wanted.provider == VAULT:
                 wanted = replace(wanted, config=with_api_names(wanted.config or {}))
                 self._check_vault(wanted.config or {}, stored)
-            _warn(given.config)
             needs_key = self.is_primary and _needs_new_key(wanted, self.active_root())
             if _is_same(wanted, stored, is_primary=self.is_primary) and not needs_key:
                 wanted = await self._with_agreed_index(wanted)
@@ -549,11 +552,6 @@ def command(op: str, **fields: Any) -> bytes:
 
 
 _CLUSTER_ID = ("cluster_id", "ClusterID")
-
-
-def _warn(given: Mapping[str, Any] | None) -> None:
-    for text in unknown(given):
-        _log.warning("%s", text)
 
 
 def settings_of(config: CAConfiguration) -> Settings:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import sys
 from typing import cast
 
 from pyconsul.cli.agent_client import AgentClient, Record
@@ -172,15 +171,4 @@ def _set_config(flags: Flags) -> int:
     failing = "Error setting CA configuration"
     AgentClient(flags).put(_CA, {}, body, failing=failing)
     line("Configuration updated!")
-    _warn(cast("Record", config))
     return 0
-
-
-def _warn(config: Record) -> None:
-    """Warn about unknown CA settings, which are accepted and ignored as in Consul."""
-    settings = config.get("Config")
-    if isinstance(settings, dict):
-        from pyconsul.mesh.settings import unknown
-
-        for text in unknown(cast("Record", settings)):
-            sys.stderr.write(f"Warning: {text}\n")
