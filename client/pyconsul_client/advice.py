@@ -208,6 +208,8 @@ def _advice(error: BaseException) -> str:
         is_wrong_url = error.status == 404 or "to an HTTPS server" in text
         return "check {address}" if is_wrong_url else ""
     if isinstance(error, OptionsError):
+        if text.startswith("CONSUL_PARTITION"):
+            return ""  # The message has the remedy.
         for beginnings, setting in _INVALID_OPTIONS:
             if text.startswith(beginnings):
                 return f"check {{{setting}}}"

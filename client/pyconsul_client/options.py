@@ -297,6 +297,7 @@ def resolve(
     is not used by accident.
     """
     env = os.environ if environ is None else environ
+    check_partition(env)
     options = Options()
     options.tls = _env_bool(env, "CONSUL_HTTP_SSL", default=False)
     options.verify = _env_bool(env, "CONSUL_HTTP_SSL_VERIFY", default=True)
@@ -330,6 +331,15 @@ def resolve(
                 "the token contains characters that are not valid in an HTTP header"
             )
     return options
+
+
+def check_partition(environ: Mapping[str, str]) -> None:
+    """Raise OptionsError instead of using the default partition for another one."""
+    if environ.get("CONSUL_PARTITION", "") not in ("", "default"):
+        raise OptionsError(
+            "CONSUL_PARTITION is set, but admin partitions are not supported; unset "
+            "it to use the default partition"
+        )
 
 
 def read_ca_directory(folder: str, *, nested: bool = False) -> str:

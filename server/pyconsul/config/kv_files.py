@@ -120,6 +120,12 @@ def _entry(item: object) -> Entry:
             f'the ttl of key {key} must be a duration from 1s to 87600h, such as "30m"'
         )
     _reject_misspelled(key, fields)
+    for scope in ("namespace", "partition"):
+        if fields.get(scope) not in (None, "", "default"):
+            raise ValueError(
+                f"Cannot import key {key}: {scope}s are not supported; remove its "
+                f'"{scope}" field to write it to the default {scope}'
+            )
     try:
         return Entry(key, number, decode(value), ttl)
     except ValueError as error:

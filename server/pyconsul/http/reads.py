@@ -70,11 +70,11 @@ _log = logging.getLogger("http")
 _PARTITION_HEADER = b"x-consul-partition"
 _SCOPES = (
     ("peer", "Only catalog and health reads can select a cluster peer"),
-    ("partition", "Admin partitions are not supported"),
     ("sameness-group", "Only health reads of a service can select a sameness group"),
 )
+_NO_PARTITIONS = "Partitions are a Consul Enterprise feature"
 _READ_PARAMETERS = frozenset(
-    ("dc", "ns", "index", "wait", "filter", *(name for name, _ in _SCOPES))
+    ("dc", "ns", "partition", "index", "wait", "filter", *dict(_SCOPES))
 ) | {"stale", "max_stale", "consistent", "leader", "cached"}
 _OPTION_HEADERS = frozenset(
     (_PARTITION_HEADER, b"x-consul-namespace", b"cache-control")
@@ -93,14 +93,21 @@ def _has_options(request: Request) -> bool:
 
 
 def check_edition(request: Request) -> None:
-    """Reject a request that specifies a namespace, which is an Enterprise feature.
+    """Reject a request for a namespace, or for a partition other than ``default``.
 
     This function also logs a warning if a write or a KV read specifies a peer or a
-    partition. The parameter is ignored, and the request uses local data as in Consul
-    1.10, because existing programs depend on that.
+    sameness group. As in Consul, such a request uses local data.
     """
+    if request.query and request.query.get("partition") not in ("", "default"):
+        raise BadRequestError(
+            f'Invalid query parameter: "partition" - {_NO_PARTITIONS}'
+        )
+    if request.headers.get(_PARTITION_HEADER, b"") not in (b"", b"default"):
+        raise BadRequestError(
+            f'Invalid header: "X-Consul-Partition" - {_NO_PARTITIONS}'
+        )
     if (
-        (request.query or _PARTITION_HEADER in request.headers)
+        request.query
         and _ignores_scope(request)
         and (problem := _foreign_scope(request))
     ):
@@ -119,21 +126,12 @@ def check_edition(request: Request) -> None:
 def _foreign_scope(request: Request, supported: Container[str] = ()) -> str:
     """Return an error message if a request selects an unsupported scope, else ``""``.
 
-    The scopes are cluster peers, sameness groups and admin partitions other than
-    ``default``. ``supported`` has the parameters of the endpoint's scopes.
+    The scopes are cluster peers and sameness groups. ``supported`` has the parameters
+    of the endpoint's scopes.
     """
     for name, reason in _SCOPES if request.query else ():
-        value = request.query.get(name)
-        if (
-            value
-            and name not in supported
-            and (name, value) != ("partition", "default")
-        ):
+        if request.query.get(name) and name not in supported:
             return f'Invalid query parameter: "{name}" - {reason}'
-    if request.header(_PARTITION_HEADER) not in ("", "default"):
-        return (
-            'Invalid header: "X-Consul-Partition" - Admin partitions are not supported'
-        )
     return ""
 
 
@@ -153,7 +151,7 @@ def _check_scope(request: Request, supported: Container[str]) -> None:
 
 @memoize()
 def _warn_of_scope(problem: str) -> None:
-    """Warn that a request's peer, partition or sameness group is being ignored.
+    """Warn that a request's peer or sameness group is being ignored.
 
     Each distinct ``problem`` is logged once.
     """

@@ -37,7 +37,7 @@ def test_lists_of_missing_features_and_reachability(tmp_path, once):
     ("text", "env", "message"),
     [
         ('{{ service "consul?sameness-group=g" }}', {}, "Invalid sameness group"),
-        ('{{ nodes "?partition=p" }}', {}, "Admin partitions are not supported"),
+        ('{{ nodes "?partition=p" }}', {}, "Partitions are a Consul"),
         ('{{ ls "a" }}', {"CONSUL_NAMESPACE": "team"}, "Namespaces are a Consul"),
     ],
 )

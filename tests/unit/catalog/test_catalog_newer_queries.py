@@ -175,7 +175,7 @@ def test_all_callers_of_a_failed_lazy_value_get_the_error():
             lazy.make()
 
 
-def test_a_partition_is_rejected_on_reads_and_logged_on_writes(caplog):
+def test_only_the_default_partition_is_accepted():
     @with_api
     async def _(api):
         header = {b"x-consul-partition": b"team"}
@@ -183,12 +183,12 @@ def test_a_partition_is_rejected_on_reads_and_logged_on_writes(caplog):
         assert (status, 'Invalid header: "X-Consul-Partition"' in text) == (400, True)
         default = {b"x-consul-partition": b"default"}
         assert await api.request("GET catalog/nodes", headers=default) == (200, [])
-        assert await api.request("PUT kv/a", 1, header) == (200, True)
-        assert (await api.request("GET kv/a", headers=header))[0] == 200
-        await api.register()
-        await api.ok("PUT session/create?partition=team", {"NodeChecks": []})
-
-    assert caplog.text.count('Invalid header: "X-Consul-Partition"') == 1
+        assert await api.request("PUT kv/a?partition=default", 1) == (200, True)
+        for request in "PUT kv/a", "DELETE kv/a", "GET kv/a", "PUT session/create":
+            assert (await api.request(request, {}, header))[0] == 400
+            status, text = await api.request(f"{request}?partition=team", {})
+            assert (status, 'parameter: "partition"' in text) == (400, True)
+        assert await api.request("GET kv/a?raw", headers=default) == (200, 1)
 
 
 def test_query_targets_are_stored_rendered_and_validated():

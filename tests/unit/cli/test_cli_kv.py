@@ -198,6 +198,29 @@ def test_an_import_of_something_else_fails(agent: Any, run: Any, data: str) -> N
     assert err.startswith("Cannot unmarshal data: ")
 
 
+@pytest.mark.parametrize("scope", ["namespace", "Partition"])
+def test_an_import_accepts_only_the_default_scope(
+    agent: Any, run: Any, scope: str
+) -> None:
+    agent.answer("PUT /v1/kv/a", b"true")
+    default = f'{{"key": "a", "{scope}": "default"}}'
+    status, _, err = run("kv", "import", f'[{default}, {{"key": "b", "{scope}": "x"}}]')
+    assert (status, agent.asked) == (1, [])
+    assert f"key b: {scope.lower()}s are not supported" in err
+    assert run("kv", "import", f"[{default}]") == (0, "Imported: a\n", "")
+
+
+def test_only_the_default_partition_can_be_in_the_environment(
+    agent: Any, run: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    agent.answer("PUT /v1/kv/a", b"true")
+    monkeypatch.setenv("CONSUL_PARTITION", "team")
+    status, _, err = run("kv", "put", "a", "1")
+    assert (status, agent.asked, "CONSUL_PARTITION" in err) == (1, [], True)
+    monkeypatch.setenv("CONSUL_PARTITION", "default")
+    assert run("kv", "put", "a", "1")[0] == 0
+
+
 def test_an_import_of_null_writes_nothing(agent: Any, run: Any) -> None:
     assert run("kv", "import", "null") == (0, "", "")
     assert not agent.asked

@@ -210,6 +210,12 @@ def test_settings_in_yaml(tmp_path: Path) -> None:
         assert caught.value.status == 15
 
 
+def test_only_the_default_partition_can_be_in_the_environment() -> None:
+    config("-prefix=a", "true", environ={"CONSUL_PARTITION": "default"})
+    with pytest.raises(ToolError, match="CONSUL_PARTITION is set"):
+        config("-prefix=a", "true", environ={"CONSUL_PARTITION": "team"})
+
+
 def test_the_level_of_the_log_by_the_environment() -> None:
     assert common.environment_values({"CT_LOG": "debug"})["log_level"] == 1
     both = {"CT_LOG": "", "CONSUL_TEMPLATE_LOG_LEVEL": "err"}

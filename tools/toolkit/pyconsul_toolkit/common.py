@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 from pyconsul_client.advice import TOOL_SETTINGS, advice_for
 from pyconsul_client.backoff import Backoff
 from pyconsul_client.errors import OptionsError, SettingsError
-from pyconsul_client.options import Options, resolve
+from pyconsul_client.options import Options, check_partition, resolve
 from pyconsul_client.outage import Outage, Retries, RetryTimer, allows_early_retries
 from pyconsul_support.platform.host import HAS_SYSLOG
 from pyconsul_support.platform.signals import HAS_RELOAD_SIGNALS, SIGNALS
@@ -376,8 +376,12 @@ _LOG_LEVEL = ("CT_LOG", "CONSUL_TEMPLATE_LOG", "CONSUL_TEMPLATE_LOG_LEVEL")
 def environment_values(environ: Mapping[str, str]) -> Values:
     """Return the connection and log settings given by environment variables.
 
-    Raises ValueError for an unknown log level.
+    Raises ValueError for an unknown log level or an admin partition.
     """
+    try:
+        check_partition(environ)
+    except OptionsError as error:
+        raise ValueError(str(error)) from None
     values = schema.from_environment(Common.keys, _VARIABLES, environ)
     if auth := environ.get("CONSUL_HTTP_AUTH"):
         schema.put(values, "consul.auth", basic_auth(auth))

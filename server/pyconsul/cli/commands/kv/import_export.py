@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import sys
+from typing import TYPE_CHECKING
 
-from pyconsul.cli.agent_client import AgentClient
+from pyconsul.cli.agent_client import AgentClient, AgentResponse
 from pyconsul.cli.base import command, optional_argument
 from pyconsul.cli.errors import CommandError
 from pyconsul.cli.output import line, print_json
@@ -14,23 +15,28 @@ from pyconsul_support.system.terminal import printable
 from .get import QUERY_ERROR
 from .put_delete import read_data
 
+if TYPE_CHECKING:
+    from pyconsul_client.blocking.trust import Reply, Request
+
 _WRITE_ERROR = "Error! Failed writing data for key"
 
 
 @command(
     "Usage: pyconsul kv export [options] [PREFIX]\n\n"
     "  Prints all keys under the prefix as JSON, with base64-encoded values. A key\n"
-    "  with a TTL also has a ttl field.",
+    "  with a TTL also has a ttl field. The command fails if ACLs hide all keys and\n"
+    "  deny the prefix.",
     server=True,
     namespaced=True,
     operand=KEY,
 )
 def _export(flags: Flags) -> int:
     prefix = optional_argument(flags).removeprefix("/")
-    response = AgentClient(flags).get(
-        f"/v1/kv/{prefix}", {"recurse": ""}, failing=QUERY_ERROR, absent_ok=True
-    )
+    client, path = AgentClient(flags), f"/v1/kv/{prefix}"
+    response = client.get(path, {"recurse": ""}, failing=QUERY_ERROR, absent_ok=True)
     entries = response.records() if response.status == 200 else []
+    if not entries:
+        _require_readable(client, path, response)
     exported = [
         {
             "key": entry["Key"],
@@ -41,6 +47,35 @@ def _export(flags: Flags) -> int:
         for entry in entries
     ]
     return print_json(exported, "\t")
+
+
+def _require_readable(client: AgentClient, path: str, empty: AgentResponse) -> None:
+    """Raise ``CommandError`` if a list of keys is empty because ACLs deny it."""
+    from pyconsul_client.advice import read_permission
+    from pyconsul_client.blocking.trust import require_readable
+    from pyconsul_client.errors import HiddenError
+    from pyconsul_client.oneshot import without_loop
+
+    async def probe(request: Request) -> Reply:
+        try:
+            reply = client.get(request[0], failing=QUERY_ERROR, absent_ok=True)
+        except CommandError as error:
+            if error.status != 403:
+                raise
+            return 403, {}, b""
+        return reply.status, reply.headers, reply.body
+
+    listed = path, (("recurse", ""),)
+    result = empty.status, empty.headers, empty.body
+    try:
+        # With this argument, the agent reports whether the request has a token.
+        without_loop(require_readable(listed, result, probe, has_token=False))
+    except HiddenError as error:
+        raise CommandError(
+            f"{QUERY_ERROR}: {error}",
+            f"Pass a token that has {read_permission(path)}, or export a prefix that "
+            "the token can read.",
+        ) from None
 
 
 @command(
