@@ -1,10 +1,15 @@
-"""The ``proxy-defaults`` config entry."""
+"""The ``proxy-defaults`` config entry.
+
+The key ``protocol`` of its ``Config`` can have any case, but the frozen log rules read
+only this spelling. The leader therefore stores a copy under it, which responses omit.
+"""
 
 from __future__ import annotations
 
 from typing import Annotated, ClassVar
 
 from pyconsul.entry_kinds.base import Entry, Find, Role, check_choice
+from pyconsul.entry_kinds.malformed import as_map
 from pyconsul.entry_kinds.proxies import (
     FAILOVER_POLICY,
     ByLocality,
@@ -65,6 +70,11 @@ class ProxyDefaults(Entry, frozen=True, kw_only=True):
     prioritize_by_locality: ByLocality = None
     """The default for services whose `service-resolver` does not set it."""
 
+    @property
+    def default_protocol(self) -> str:
+        """The protocol of the services that set none, or ``""``."""
+        return protocol_in(self.config or {})
+
     def validate(self) -> None:
         """Validate the settings that are passed to Envoy."""
         super().validate()
@@ -77,3 +87,31 @@ class ProxyDefaults(Entry, frozen=True, kw_only=True):
         """Check a change to permissive mTLS."""
         old = find(ProxyDefaults, self.name) or ProxyDefaults()
         check_mtls_change(old.mutual_tls_mode, self.mutual_tls_mode, find)
+
+
+def protocol_in(config: Plain) -> str:
+    """Return the protocol in a ``Config`` map, or ``""``. The lower-case key wins."""
+    protocol = config.get("protocol", _under_other_spelling(config))
+    return protocol if isinstance(protocol, str) else ""
+
+
+def with_protocol_copy(fields: Plain) -> Plain:
+    """Return an entry's fields with the protocol under the key that log rules read."""
+    config = as_map(fields.get("Config"))
+    if "protocol" in config or not (protocol := _under_other_spelling(config)):
+        return fields
+    return fields | {"Config": config | {"protocol": protocol}}
+
+
+def without_protocol_copy(fields: Plain) -> Plain:
+    """Reverse ``with_protocol_copy``, so that Terraform reads back what it wrote."""
+    config = dict(as_map(fields.get("Config")))
+    copy = config.pop("protocol", None)
+    is_copy = copy and copy == _under_other_spelling(config)
+    return fields | {"Config": config} if is_copy else fields
+
+
+def _under_other_spelling(config: Plain) -> str:
+    keys = [key for key in config if key.lower() == "protocol"]
+    value = config[min(keys)] if keys else None  # Servers order a map differently.
+    return value.lower() if isinstance(value, str) else ""

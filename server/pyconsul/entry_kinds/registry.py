@@ -7,6 +7,7 @@ from importlib import import_module
 from pyconsul.entry_kinds import KIND_NAMES
 from pyconsul.entry_kinds.base import Entry, Role
 from pyconsul.types.config_entries import ConfigEntry
+from pyconsul.types.errors import ConsulError
 from pyconsul.types.wire_fields import HASH, Plain
 
 
@@ -51,3 +52,10 @@ def written_fields(entry: ConfigEntry) -> Plain:
 def stored_name(entry: ConfigEntry) -> str:
     """Return the name under which an entry is stored; some kinds have a fixed name."""
     return kind_named(entry.kind).FIXED_NAME or entry.name
+
+
+def check_fixed_name(entry: ConfigEntry) -> None:
+    """Raise ``ConsulError`` if a kind's only entry is addressed by another name."""
+    name = stored_name(entry)
+    if kind_named(entry.kind).HAS_NAME and entry.name not in ("", name):
+        raise ConsulError(f'invalid name ("{entry.name}"), only "{name}" is supported')

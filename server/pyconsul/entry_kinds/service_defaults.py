@@ -267,8 +267,6 @@ class ServiceDefaults(Entry, frozen=True, kw_only=True):
         check_range("MaxRequestHeadersKB", self.max_request_headers_kb, HEADERS_KB_MAX)
         if self.rate_limits and not is_zero(self.rate_limits):
             self.rate_limits.validate()
-            if self.protocol.lower() == "tcp":
-                raise ConsulError("RateLimits needs an HTTP-based Protocol")
         upstreams = self.upstream_config or UpstreamConfig()
         for at, override in enumerate(upstreams.overrides or ()):
             override.validate(f"UpstreamConfig.Overrides[{at}].")

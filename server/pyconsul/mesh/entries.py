@@ -50,8 +50,7 @@ class Entries:
         if own and own.protocol:
             return own.protocol
         shared = self.find(ProxyDefaults, ProxyDefaults.FIXED_NAME)
-        protocol = shared and shared.config and shared.config.get("protocol")
-        return protocol if isinstance(protocol, str) and protocol else TCP
+        return (shared and shared.default_protocol) or TCP
 
     def prioritization(self, own: Prioritization | None) -> Prioritization | None:
         """Return a resolver's ``PrioritizeByLocality`` or the default, if it is on."""

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple, cast
 from pyconsul.entry_kinds.api_gateway import APIGateway
 from pyconsul.entry_kinds.http_route import HTTPRoute
 from pyconsul.entry_kinds.malformed import UNUSABLE, as_map, maps_in
+from pyconsul.entry_kinds.proxy_defaults import protocol_in
 from pyconsul.entry_kinds.service_defaults import RateLimits
 from pyconsul.mesh import route_guards
 from pyconsul.mesh.chain_records import LAMBDA
@@ -75,7 +76,7 @@ def inbound_denial(extensions: Any, *, runs_extensions: bool) -> str:
 
 def default_protocol(proxy_defaults: Plain) -> str:
     """Return the protocol that a ``proxy-defaults`` entry gives to services."""
-    return str(as_map(proxy_defaults.get("Config")).get("protocol") or "tcp")
+    return protocol_in(as_map(proxy_defaults.get("Config"))) or "tcp"
 
 
 def unapplied_in(

@@ -32,14 +32,7 @@ def warnings(kind: str, fields: Plain) -> list[str]:
         if any(_values(fields, path.split(".")))
     ]
     if kind == "proxy-defaults":
-        given: Plain = fields.get("Config") or {}
-        config = normalized(given)
-        found += ignored(config, PROXY_KEYS, "Config.")
-        if "protocol" in config and "protocol" not in given:
-            # The frozen log rules read only this spelling.
-            found.append(
-                "Config.Protocol has no effect on callers: write it in lower case"
-            )
+        found += ignored(normalized(fields.get("Config")), PROXY_KEYS, "Config.")
     return found
 
 

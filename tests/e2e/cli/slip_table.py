@@ -319,13 +319,6 @@ VALID = {
 }
 """The slips that are valid input, as in Consul, with the state that each changes."""
 
-ONLY_HERE = {
-    # Existing files call the global entry by other names.
-    "config delete -kind=proxy-defaults -name=typo": ["config/proxy-defaults"],
-    "config write proxy-typo.hcl": ["config/proxy-defaults"],
-}
-"""The slips for which Consul fails, and pyconsul warns and exits with status 0."""
-
 
 def _marked(word):
     """Split an argument into its flag, its value and whether it refers to a record."""

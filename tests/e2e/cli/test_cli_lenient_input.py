@@ -5,8 +5,6 @@ import json
 import pytest
 from secured_agent import SecuredAgent
 
-DEFAULTS = {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}}
-
 
 @pytest.fixture(scope="module")
 def secured(tmp_path_factory):
@@ -56,7 +54,7 @@ def test_no_merge_clears_the_rules_and_an_empty_policy_stays_valid(secured):
 
 
 @pytest.mark.parametrize(
-    ("own", "source"), [("", ""), ("default", "default"), (None, "*")]
+    ("own", "source"), [("", ""), ("default", "default"), (None, None)]
 )
 def test_the_default_namespace_can_be_spelled_out(secured, own, source):
     sources = [{"Name": "*", "Action": "deny", "Namespace": source, "Partition": own}]
@@ -64,11 +62,18 @@ def test_the_default_namespace_can_be_spelled_out(secured, own, source):
     assert secured.put("/v1/config", entry | {"Namespace": own, "Partition": own})
 
 
-def test_an_entry_for_all_namespaces_does_not_replace_the_default_one(secured):
-    entry = {"Kind": "service-defaults", "Name": "db", "Namespace": "*"}
-    status, text = secured.request("PUT", "/v1/config", entry)
+@pytest.mark.parametrize(
+    "entry",
+    [
+        {"Kind": "service-defaults", "Namespace": "*"},
+        {"Kind": "service-intentions", "Sources": [{"Name": "a", "Namespace": "*"}]},
+        {"Kind": "terminating-gateway", "Services": [{"Name": "*", "Namespace": "*"}]},
+    ],
+)
+def test_an_entry_for_all_namespaces_does_not_replace_the_default_one(secured, entry):
+    status, text = secured.request("PUT", "/v1/config", entry | {"Name": "db"})
     assert status == 400
-    assert '"Namespace": namespaces are not supported' in text
+    assert 'Namespace": namespaces are not supported' in text
 
 
 @pytest.mark.parametrize(("namespace", "status"), [("team", 400), ("default", 200)])
@@ -80,42 +85,35 @@ def test_a_resolver_cannot_name_another_namespace(secured, namespace, status):
     assert secured.request("DELETE", "/v1/config/service-resolver/old")[0] == 200
 
 
-def test_proxy_defaults_under_another_name(secured):
-    def write(name, protocol, query=""):
-        entry = DEFAULTS | {"Name": name, "Config": {"protocol": protocol}}
-        return secured.request("PUT", f"/v1/config{query}", entry)[0]
+def test_an_empty_kv_export_fails_only_if_its_prefix_is_denied(secured):
+    secured.put("/v1/kv/billing/db", 1)
+    shop = secured.new_token('key_prefix "shop/" { policy = "read" }')
+    anonymous = secured.get("/v1/acl/token/00000000-0000-0000-0000-000000000002")
 
-    assert write("web", "http") == 500
-    assert write("defaults", "http") == 200
-    assert write("web", "http") == 200  # A playbook repeats its write.
-    assert write("web", "grpc") == 500
-    assert write("web", "grpc", "?cas=0") == 200  # A bootstrap entry is skipped.
-    assert (
-        secured.get("/v1/config/proxy-defaults/global")["Config"] == DEFAULTS["Config"]
-    )
-    # An error would tell this token that the service exists.
-    token = secured.new_token('mesh = "write"')
-    assert write("web", "grpc", f"?token={token}") == 200
+    def export(token, *prefix):
+        done = secured.run("kv", "export", f"-token={token}", *prefix)
+        assert ("ACLs hide all results" in done.stderr) == bool(done.returncode)
+        return done.returncode, done.stdout
+
+    assert export(anonymous["SecretID"]) == export(shop) == (1, "")
+    assert export(shop, "shop/") == export(shop, "shop") == (0, "[]\n")
+    secured.put("/v1/kv/shop/db", 1)
+    assert [entry["key"] for entry in json.loads(export(shop)[1])] == ["shop/db"]
 
 
-@pytest.mark.parametrize(
-    ("name", "text", "status"),
-    [
-        ("acl.conf", "acl { enabled = true }", 1),
-        ("acl.conf", json.dumps({"acl": {"enabled": True}}), 1),
-        ("acl.conf", "acl { enabled = true }\nmisspelled = 1", 1),
-        ("acl.hcl.rendered", "acl { enabled = true }", 1),
-        ("agent.hcl.bak", "acl { enabled = true }", 0),
-        ("consul.env", 'CONSUL_HTTP_SSL="true"', 0),
-        ("ca.pem", "-----BEGIN CERTIFICATE-----\nMIIB", 0),
-        ("list.txt", "[1]", 0),
-        ("README", "", 0),
-    ],
-)
-def test_a_shell_pattern_can_name_other_files(secured, tmp_path, name, text, status):
+def test_a_misspelled_ca_setting_is_rejected(secured):
+    path = "/v1/connect/ca/configuration"
+    stored = secured.eventually(path, lambda config: config["Config"])
+    misspelled = stored | {"Config": stored["Config"] | {"LeafCertTLT": "1h"}}
+    status, text = secured.request("PUT", path, misspelled)
+    assert (status, "did you mean LeafCertTTL?" in text) == (400, True)
+    assert secured.request("PUT", path, stored)[0] == 200
+
+
+@pytest.mark.parametrize("name", ["acl.conf", "agent.hcl.bak"])
+def test_only_a_directory_can_have_files_of_other_types(secured, tmp_path, name):
     (tmp_path / "agent.hcl").write_text('data_dir = "/x"\nbind_addr = "127.0.0.1"')
-    (tmp_path / name).write_text(text)
+    (tmp_path / name).write_text("acl { enabled = true")
     done = secured.run("validate", *map(str, tmp_path.iterdir()))
-    assert done.returncode == status
-    assert ("unknown extension" in done.stderr) == bool(status)
+    assert (done.returncode, "unknown extension" in done.stderr) == (1, True)
     assert secured.run("validate", str(tmp_path)).returncode == 0

@@ -6,7 +6,6 @@ from running_agent import RunningAgent
 from slip_site import LOCAL_SECRET, SECRET, Site
 from slip_table import (
     CHANGING,
-    ONLY_HERE,
     READING,
     SERVING,
     VALID,
@@ -32,7 +31,7 @@ def consul_site(tmp_path_factory):
 def test_every_command_is_classified():
     assert sorted([*READING, *SERVING, *CHANGING]) == sorted(COMMANDS)
     made = {line for command in CHANGING for line in slips(command)}
-    assert {*VALID, *ONLY_HERE} <= made
+    assert VALID.keys() <= made
     assert all(map(slips, CHANGING))
 
 
@@ -42,7 +41,7 @@ def problem(line, result):
         return "" if is_right else "is not valid as classified"
     if "Traceback" in result.err:
         return "crashes"
-    if result.changed and ONLY_HERE.get(line) != result.changed:
+    if result.changed:
         return "changes something"
     if result.status and not result.out + result.err:
         return "fails without a message"
@@ -54,8 +53,6 @@ def problem(line, result):
     shown = result.out + result.err
     if SECRET in shown or LOCAL_SECRET in shown:
         return "shows a secret"
-    if line in ONLY_HERE and result.status:
-        return "breaks a cleanup"
     return ""
 
 
@@ -80,7 +77,7 @@ def _is_unknown_to_consul(result):
 
 @needs_new_consul
 @pytest.mark.parametrize("command", CHANGING)
-def test_only_the_listed_slips_succeed_unlike_in_consul(site, consul_site, command):
+def test_no_slip_succeeds_unlike_in_consul(site, consul_site, command):
     only_here, other_effects = set(), {}
     for line in slips(command):
         theirs = consul_site.run(line)
@@ -91,7 +88,7 @@ def test_only_the_listed_slips_succeed_unlike_in_consul(site, consul_site, comma
             only_here.add(line)
         elif line in VALID and ours.changed != theirs.changed:
             other_effects[line] = (ours.changed, theirs.changed)
-    assert only_here == ONLY_HERE.keys() & slips(command)
+    assert not only_here
     assert not other_effects
 
 

@@ -39,6 +39,20 @@ def validate(path: Path, text: str) -> int:
             'acl { default_policy = "maybe" }',
             "Failed to start Consul client: Unsupported default ACL policy: maybe",
         ),
+        (
+            'acl_default_policy = "deny" acl { enabled = true, default_policy = "" }',
+            "acl.default_policy is empty; set it to allow or deny, or remove the key",
+        ),
+        (
+            'acl_down_policy = ""',
+            "acl_down_policy is empty; set it to allow or deny or extend-cache or "
+            "async-cache, or remove the key",
+        ),
+        (
+            'config_entries { bootstrap = [{ kind = "proxy-defaults", name = "a" }] }',
+            'config_entries.bootstrap[0]: invalid name ("a"), only "global" is '
+            "supported",
+        ),
     ],
 )
 def test_what_no_agent_takes_is_not_valid(
@@ -46,6 +60,11 @@ def test_what_no_agent_takes_is_not_valid(
 ) -> None:
     assert validate(tmp_path / "a.hcl", text) == 1
     assert capsys.readouterr() == ("", f"Config validation failed: {reason}\n")
+
+
+def test_an_empty_legacy_policy_is_valid_beside_the_current_key(tmp_path: Path) -> None:
+    text = 'acl_default_policy = "" acl { default_policy = "deny" }'
+    assert validate(tmp_path / "a.hcl", text) == 0
 
 
 def test_a_flag_may_allow_the_scripts_of_a_file(

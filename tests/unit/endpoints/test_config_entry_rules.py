@@ -14,7 +14,8 @@ from pyconsul.types.errors import ConsulError
 
 
 def written(kind: str, **fields: Any) -> dict[str, Any]:
-    return normalise(ConfigEntry(kind=kind, name="x", fields=fields)).fields
+    name = "global" if kind == "proxy-defaults" else "x"
+    return normalise(ConfigEntry(kind=kind, name=name, fields=fields)).fields
 
 
 def refused(kind: str, text: str, **fields: Any) -> None:

@@ -16,7 +16,7 @@ def entry(kind: str, name: str = "n", **fields: Any) -> ConfigEntry:
 
 
 def test_defaults_are_filled_in():
-    proxy = entry("proxy-defaults", "other")
+    proxy = entry("proxy-defaults", "")
     assert (proxy.name, proxy.fields["Name"]) == ("global", "global")
     assert entry("service-defaults", Protocol="HTTP").fields["Protocol"] == "http"
     listeners = [{"Port": 1, "Services": [{"Name": "a"}]}]
@@ -80,15 +80,20 @@ def test_what_a_write_would_break_does_not_matter_if_it_does_not_happen() -> Non
     run(main)
 
 
-def test_the_only_entry_of_a_kind_is_deleted_by_any_name() -> None:
+def test_another_name_neither_replaces_nor_deletes_the_proxy_defaults() -> None:
     async def main() -> None:
         cluster = Cluster()
         defaults = ConfigEntry(kind="proxy-defaults", name="global", fields={})
         await cluster.ask(
             "ConfigEntry.Apply", ConfigEntryRequest(op="upsert", entry=defaults)
         )
-        other = ConfigEntryRequest(op="delete", entry=replace(defaults, name="x"))
-        await cluster.ask("ConfigEntry.Delete", other)
+        other = ConfigEntryRequest(entry=replace(defaults, name="x"))
+        for method in "ConfigEntry.Apply", "ConfigEntry.Delete":
+            with pytest.raises(ConsulError, match='only "global" is supported'):
+                await cluster.ask(method, other)
+        assert len(cluster.log.commands) == 1
+        unnamed = ConfigEntryRequest(entry=replace(defaults, name=""))
+        await cluster.ask("ConfigEntry.Delete", unnamed)
         assert cluster.state.config_entries("").value == []
 
     run(main)

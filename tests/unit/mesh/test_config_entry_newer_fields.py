@@ -185,7 +185,7 @@ def route(**destination):
 
 
 def logs(**fields):
-    return "proxy-defaults", {"AccessLogs": fields}
+    return "proxy-defaults", {"name": "global", "AccessLogs": fields}
 
 
 def failover(**fields):
@@ -261,7 +261,7 @@ def test_a_write_cannot_break_a_chain_that_leads_through_failover_targets():
 def test_a_chain_has_service_metadata_and_the_headers_of_nested_splits():
     async def main():
         cluster = Cluster()
-        await write(cluster, "proxy-defaults", Config={"protocol": "http"})
+        await write(cluster, "proxy-defaults", "global", Config={"protocol": "http"})
         await write(cluster, "service-defaults", Meta={"team": "a"})
         assert chain(cluster)["Default"] is True
         assert chain(cluster)["ServiceMeta"] == {"team": "a"}

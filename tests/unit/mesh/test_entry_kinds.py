@@ -17,7 +17,8 @@ from pyconsul.types.errors import ConsulError
 def test_the_example_is_valid_and_meta_is_limited(kind):
     assert kind not in UNSUPPORTED_KINDS
     example = KINDS[kind].EXAMPLE
-    entry = ConfigEntry(kind=kind, name=example.get("Name", "api"), fields=example)
+    name = example.get("Name", KINDS[kind].FIXED_NAME or "api")
+    entry = ConfigEntry(kind=kind, name=name, fields=example)
     assert type(decoded(normalise(entry))) is KINDS[kind]
     oversized = entry.fields | {"Meta": {"key": "x" * 513}}
     with pytest.raises(ConsulError, match='Meta value for key "key" exceeds'):

@@ -294,7 +294,6 @@ def test_the_listed_settings_are_reported_and_in_the_manual():
         ({"max_request_headers_kb": 9000}, "it must be a number from 0 to 8192"),
         ({"envoy_gateway_no_default_bind": "maybe"}, "it must be true or false"),
         ({"envoy_listener_tracing_json": "{bad"}, "it must be a JSON object"),
-        ({"Protocol": "http"}, "write it in lower case"),
     ],
 )
 def test_a_key_without_effect_is_reported(config, expected):

@@ -9,6 +9,7 @@ import msgspec
 
 from pyconsul.calls.watch import await_call
 from pyconsul.config.model import AgentConfig
+from pyconsul.entry_kinds.registry import check_fixed_name
 from pyconsul.http.routes.config_entries import decode_entry
 from pyconsul.lib.tasks import Tasks
 from pyconsul.types.config_entries import (
@@ -36,6 +37,7 @@ class BootstrapEntries:
         for at, given in enumerate(section.get("bootstrap") or ()):
             try:
                 entry = decode_entry(msgspec.json.encode(given))
+                check_fixed_name(entry)
             except (ConsulError, ValueError) as error:
                 raise StartError(f"config_entries.bootstrap[{at}]: {error}") from None
             self._entries.append(entry)

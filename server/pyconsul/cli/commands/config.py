@@ -14,7 +14,7 @@ from pyconsul.cli.agent_client import AgentClient, Record
 from pyconsul.cli.base import command, query_of, wants_json
 from pyconsul.cli.errors import CommandError
 from pyconsul.cli.input_files import read_text
-from pyconsul.cli.output import line, print_json, warn
+from pyconsul.cli.output import line, print_json
 from pyconsul.entry_kinds import KIND_NAMES
 from pyconsul_client.commandline import BOOL, FILE, UINT, Flag, Flags, words
 
@@ -57,14 +57,8 @@ def _write(flags: Flags) -> int:
     if response.body.strip() != b"true":
         raise CommandError(f"Config entry not updated: {name}")
     line(f"Config entry written: {name}")
-    _warn_of_other_name(f"{entry.kind}/{entry.name}")
     _warn_of_unused_settings(entry, AgentClient(flags))
     return 0
-
-
-def _warn_of_other_name(path: str) -> None:
-    if path.startswith("proxy-defaults/") and path.split("/")[1] not in ("", "global"):
-        warn('This applies to proxy-defaults "global", the only entry of that kind.')
 
 
 def _warn_of_unused_settings(entry: ConfigEntry, client: AgentClient) -> None:
@@ -97,7 +91,7 @@ def _warn_of_unused_settings(entry: ConfigEntry, client: AgentClient) -> None:
 def _qualified_name(entry: ConfigEntry) -> str:
     from pyconsul.entry_kinds.registry import stored_name
 
-    return f"{entry.kind}/{stored_name(entry)}"
+    return f"{entry.kind}/{entry.name or stored_name(entry)}"
 
 
 def _decoded(text: str) -> tuple[bytes, ConfigEntry]:
@@ -262,9 +256,8 @@ def _delete(flags: Flags) -> int:
     if path:
         _, entry = _decoded(read_text(path, _LOADING))
         name = _qualified_name(entry)
-        given = f"{entry.kind}/{entry.name}" if entry.name else name
     else:
-        name = given = _kind_name(flags)
+        name = _kind_name(flags)
     index = flags.number("modify-index")
     if flags.switch("cas") and not index:
         raise CommandError("Must specify a -modify-index greater than 0 with -cas")
@@ -272,9 +265,8 @@ def _delete(flags: Flags) -> int:
         raise CommandError("Cannot specify -modify-index without -cas")
     query = {"cas": str(index)} if index else {}
     failing = f"Error deleting config entry {name}"
-    response = AgentClient(flags).delete(f"/v1/config/{given}", query, failing=failing)
+    response = AgentClient(flags).delete(f"/v1/config/{name}", query, failing=failing)
     if response.body.strip() == b"false":
         raise CommandError(f"Config entry not deleted: {name}")
     line(f"Config entry deleted: {name}")
-    _warn_of_other_name(given)
     return 0

@@ -15,10 +15,12 @@ from pyconsul.acl.record_writes import Claims, RecordKey, RecordKind, RecordWrit
 from pyconsul.acl.rules import Level
 from pyconsul.endpoints.connect.config_entry_changes import (
     check_against_stored,
+    check_rate_limits,
     check_unused,
     check_with_consul,
+    copy_stored_protocol,
     find_entry,
-    with_protocol_field,
+    with_readable_protocol,
     with_usable_weights,
 )
 from pyconsul.endpoints.connect.config_entry_transition import plan_transition
@@ -32,7 +34,12 @@ from pyconsul.endpoints.federation.replication import FilteredByAclError, Primar
 from pyconsul.entry_kinds import INVALID_KIND, UNSUPPORTED_KINDS, invalid_kind_error
 from pyconsul.entry_kinds.mesh import Mesh
 from pyconsul.entry_kinds.proxy_defaults import ProxyDefaults
-from pyconsul.entry_kinds.registry import KINDS, kind_named, stored_name, written_fields
+from pyconsul.entry_kinds.registry import (
+    KINDS,
+    check_fixed_name,
+    kind_named,
+    stored_name,
+)
 from pyconsul.entry_kinds.service_defaults import ServiceDefaults
 from pyconsul.entry_kinds.service_intentions import ServiceIntentions
 from pyconsul.filter import compile_filter
@@ -44,7 +51,6 @@ from pyconsul.mesh.normalization import evasion_warning
 from pyconsul.state.memdb.watch import Read
 from pyconsul.state.store import StateStore
 from pyconsul.state.tables.config_entries import encode_config_entry
-from pyconsul.types.catalog_keys import service_key
 from pyconsul.types.config_entries import (
     ConfigEntry,
     ConfigEntryQuery,
@@ -195,32 +201,11 @@ def apply(
     if request.entry.kind == _INTENTIONS:
         server.intentions.check_entries()
     if args.op == "upsert" or not _is_stale(server, request.entry):
-        _check_meant_for_all(server, authz, args.entry, written_fields(entry))
+        check_rate_limits(server, request.entry, gone=False)
         server.state.check_change(request.entry, server.options.datacenter)
         check_with_consul(server, request.entry, gone=False)
         server.virtual_ips.assign(request.entry)
     return _propose(server, request, claims)
-
-
-def _check_meant_for_all(
-    server: Context, authz: Authorizer, given: ConfigEntry, fields: object
-) -> None:
-    """Reject a change of the global proxy defaults under a readable service's name.
-
-    ``fields`` is ``None`` for a deletion.
-    """
-    name = ProxyDefaults.FIXED_NAME
-    if given.kind != ProxyDefaults.KIND or given.name in ("", name):
-        return
-    row = server.state.config_entry(given.kind, name).value
-    if fields == (written_fields(row.record) if row else None):
-        return
-    instances = server.state.service_nodes(service_key(given.name)).value
-    if instances and authz.service_read(given.name):
-        raise ConsulError(
-            f'invalid name ("{given.name}"), only "{name}" is supported: that entry '
-            "applies to all services, so use service-defaults for one"
-        )
 
 
 def _is_stale(server: Context, entry: ConfigEntry) -> bool:
@@ -242,12 +227,13 @@ def delete(
     """
     entry = args.entry
     _check_kind(entry.kind)
+    check_fixed_name(entry)
     entry = replace(entry, name=stored_name(entry))
     claims = authorize_write(server, authz, entry.kind, entry.name)
     op = args.op if args.op == "delete-cas" else "delete"
     if op == "delete" or not _is_stale(server, entry):
-        _check_meant_for_all(server, authz, args.entry, None)
         check_unused(server, entry)
+        check_rate_limits(server, entry, gone=True)
         server.state.check_change(entry, server.options.datacenter, gone=True)
         check_with_consul(server, entry, gone=True)
     return _propose(server, replace(args, op=op, entry=entry), claims)
@@ -261,12 +247,11 @@ def _propose(
             warn_of_evasion(server, request.entry.name, request.entry.kind)
         return Reply(result is not False)
 
-    older = server.older_servers
-    if request.entry.kind == ProxyDefaults.KIND and (
-        older.expects_consul or older.consul_server()
-    ):
-        request = replace(request, entry=with_protocol_field(request.entry))
-    command = older.marked(encode_config_entry(request))
+    if request.entry.kind == ProxyDefaults.KIND:
+        request = replace(request, entry=with_readable_protocol(server, request.entry))
+    else:
+        copy_stored_protocol(server)
+    command = server.older_servers.marked(encode_config_entry(request))
     proposed = server.log.propose(command)
     server.pending.track(proposed, claims)
     return then_shielded(proposed, applied)
@@ -323,6 +308,7 @@ def _authorize_destinations(authz: Authorizer, entry: ConfigEntry) -> None:
 def normalise(entry: ConfigEntry, server: Context | None = None) -> ConfigEntry:
     """Validate a config entry and fill in its defaults; raises ``ConsulError``."""
     _check_kind(entry.kind)
+    check_fixed_name(entry)
     name = stored_name(entry)
     if not name:
         raise ConsulError("Name is required")

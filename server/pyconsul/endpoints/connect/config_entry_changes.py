@@ -15,14 +15,19 @@ from msgspec.structs import replace
 
 from pyconsul.endpoints.context import Context
 from pyconsul.entry_kinds.base import Entry
+from pyconsul.entry_kinds.http import HTTP_FAMILY
 from pyconsul.entry_kinds.http_route import HTTPRoute
 from pyconsul.entry_kinds.jwt_provider import JWTProvider
-from pyconsul.entry_kinds.registry import decoded
+from pyconsul.entry_kinds.proxy_defaults import ProxyDefaults, with_protocol_copy
+from pyconsul.entry_kinds.registry import decoded, written_fields
+from pyconsul.entry_kinds.service_defaults import ServiceDefaults
 from pyconsul.entry_kinds.service_intentions import ServiceIntentions
+from pyconsul.lib.futures import log_failure
 from pyconsul.mesh.envoy.extensions.registry import check_write
 from pyconsul.state.consul_limits import check_nested_headers
 from pyconsul.state.features import ZERO_WEIGHTS
 from pyconsul.state.rules.consul.chains import default_protocol
+from pyconsul.state.tables.config_entries import encode_config_entry
 from pyconsul.types.config_entries import ConfigEntry, ConfigEntryRequest
 from pyconsul.types.errors import BadRequestError, CommandError, ConsulError
 from pyconsul.types.wire_fields import NewerField, Plain, is_zero, newer_fields
@@ -89,10 +94,58 @@ def check_with_consul(server: Context, entry: ConfigEntry, *, gone: bool) -> Non
         ) from None
 
 
-def with_protocol_field(proxies: ConfigEntry) -> ConfigEntry:
-    """Add the field from which Consul reads the protocol of new ``proxy-defaults``."""
-    protocol = default_protocol(proxies.fields)
-    return replace(proxies, fields=proxies.fields | {"Protocol": protocol})
+def check_rate_limits(server: Context, entry: ConfigEntry, *, gone: bool) -> None:
+    """Raise ``ConsulError`` if a change leaves ``RateLimits`` on a TCP service."""
+    shared = find_entry(server, ProxyDefaults, ProxyDefaults.FIXED_NAME)
+    inherited = shared.default_protocol if shared else ""
+    if entry.kind == ServiceDefaults.KIND and not gone:
+        services = [entry]
+    elif entry.kind == ProxyDefaults.KIND and inherited.lower() in HTTP_FAMILY:
+        inherited = "" if gone else ProxyDefaults.of(entry).default_protocol
+        rows = server.state.config_entries(ServiceDefaults.KIND).value
+        services = [row.record for row in rows if not row.record.fields.get("Protocol")]
+    else:
+        return
+    for service in services:
+        if is_zero(service.fields.get("RateLimits")):
+            continue
+        protocol = ServiceDefaults.of(service).protocol or inherited or "tcp"
+        if protocol.lower() not in HTTP_FAMILY:
+            raise ConsulError(
+                f'RateLimits needs an HTTP-based Protocol, but "{service.name}" would '
+                f"use {protocol}; set Protocol in its service-defaults, or remove "
+                "RateLimits"
+            )
+
+
+def with_readable_protocol(server: Context, proxies: ConfigEntry) -> ConfigEntry:
+    """Copy the protocol of ``proxy-defaults`` to where all servers' log rules read it.
+
+    Consul's rules ignore the key's case, and its responses would show a second key.
+    """
+    older, fields = server.older_servers, proxies.fields
+    if older.expects_consul or older.consul_server():
+        fields = fields | {"Protocol": default_protocol(fields)}
+    if not older.has_consul:
+        fields = with_protocol_copy(fields)
+    return replace(proxies, fields=fields)
+
+
+def copy_stored_protocol(server: Context) -> None:
+    """Rewrite ``proxy-defaults`` ahead of another write, if it lacks the copy.
+
+    Consul and earlier releases store none, so the log rules would validate that write
+    for TCP. They still do if the stored entries make them reject this command.
+    """
+    row = server.state.config_entry(ProxyDefaults.KIND, ProxyDefaults.FIXED_NAME).value
+    if row is None or server.older_servers.has_consul:
+        return
+    if with_protocol_copy(row.record.fields) is not row.record.fields:
+        written = replace(row.record, fields=written_fields(row.record))
+        entry = with_readable_protocol(server, written)
+        command = encode_config_entry(ConfigEntryRequest(op="upsert-cas", entry=entry))
+        failure = "cannot store the protocol of proxy-defaults in lower case"
+        log_failure(server.log.propose(command), _log.warning, failure)
 
 
 def find_entry[E: Entry](server: Context, kind: type[E], name: str) -> E | None:

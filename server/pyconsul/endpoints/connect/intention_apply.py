@@ -21,7 +21,10 @@ from pyconsul.acl.record_writes import Claims
 from pyconsul.endpoints.connect import config_entry
 from pyconsul.endpoints.connect.ca_manager import CAManager
 from pyconsul.endpoints.connect.config_entry import authorize_write, warn_of_evasion
-from pyconsul.endpoints.connect.config_entry_changes import find_entry
+from pyconsul.endpoints.connect.config_entry_changes import (
+    copy_stored_protocol,
+    find_entry,
+)
 from pyconsul.endpoints.connect.entry_costs import check_source_cost
 from pyconsul.endpoints.connect.intention import check_namespace
 from pyconsul.endpoints.connect.intention_migration import (
@@ -344,6 +347,7 @@ def _propose(
 ) -> Future[Reply]:
     datacenter = server.options.datacenter
     request = IntentionRequest(op=op, mutation=mutation, datacenter=datacenter)
+    copy_stored_protocol(server)
     proposed = server.log.propose(server.older_servers.marked(command_of(request)))
     server.pending.track(proposed, claims)
 

@@ -14,14 +14,13 @@ top. More specific settings win: a service's ``service-defaults`` overrides
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any
 
 from msgspec.structs import replace
 
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.endpoints.connect.config_entry_changes import find_entry
 from pyconsul.endpoints.context import Context
-from pyconsul.entry_kinds.proxy_defaults import ProxyDefaults
+from pyconsul.entry_kinds.proxy_defaults import ProxyDefaults, without_protocol_copy
 from pyconsul.entry_kinds.service_defaults import (
     ServiceDefaults,
     UpstreamConfig,
@@ -75,8 +74,9 @@ def resolve(server: Context, args: ServiceConfigRequest, authz: Authorizer) -> R
         raise PermissionDeniedError
     own = find_entry(server, ServiceDefaults, args.name) or ServiceDefaults()
     shared = find_entry(server, ProxyDefaults, _PROXIES) or ProxyDefaults()
-    config = dict(shared.config or {})
-    upstreams = _Upstreams(server, own, config.get("protocol"), args)
+    # The copy would override a registration that spells the key like the entry.
+    config = dict(without_protocol_copy({"Config": shared.config or {}})["Config"])
+    upstreams = _Upstreams(server, own, shared.default_protocol, args)
     config |= _non_zero(own, _PROXY_SETTINGS)
     mode, logs = own.mode or shared.mode, shared.access_logs
     by_upstream = upstreams.resolved(TRANSPARENT in (args.mode, mode))
@@ -147,7 +147,7 @@ class _Upstreams:
         self,
         server: Context,
         service: ServiceDefaults,
-        protocol: Any,
+        protocol: str,
         args: ServiceConfigRequest,
     ) -> None:
         config = service.upstream_config or UpstreamConfig()

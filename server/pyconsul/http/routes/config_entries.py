@@ -16,6 +16,7 @@ from pyconsul.calls.methods import rpc_acl
 from pyconsul.entry_kinds import invalid_kind_error
 from pyconsul.entry_kinds.entry_hash import entry_hash
 from pyconsul.entry_kinds.ingress_gateway import IngressGateway
+from pyconsul.entry_kinds.proxy_defaults import ProxyDefaults, without_protocol_copy
 from pyconsul.entry_kinds.registry import KINDS
 from pyconsul.http.bodies.decoding import DecodeError, parse_json
 from pyconsul.http.bodies.encoding import (
@@ -228,6 +229,8 @@ _gateway_services = value_builder(
 
 def entry_json(entry: ConfigEntry) -> bytes:
     """Encode a config entry as JSON, with the fields in Consul's order for its kind."""
+    if entry.kind == ProxyDefaults.KIND:
+        entry = replace(entry, fields=without_protocol_copy(entry.fields))
     shown: Plain = dict(entry.fields)
     if kind := KINDS.get(entry.kind):
         shown = shown_fields(kind.definitions(), entry.fields)
@@ -380,9 +383,7 @@ def read_fields(
             if not _is_unset(field, value):
                 result[field.name] = _read(field, value, path, unknown, depth + 1)
         elif plain_key in _TENANCY:
-            # A source or service of all namespaces covers the default one.
-            allowed = ("", "default", "*") if where else ("", "default")
-            if not _is_empty(value) and str(value).lower() not in allowed:
+            if not _is_empty(value) and str(value).lower() not in ("", "default"):
                 unknown.append(path)
         elif plain_key not in _IGNORED and not _is_empty(value):
             unknown.append(path)
