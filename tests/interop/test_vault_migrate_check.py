@@ -97,7 +97,7 @@ def test_the_check_logs_in_once_and_changes_nothing(tmp_path, vault, kind):
         assert secret not in out
         file.unlink()
         status, out = check(server)
-        assert (status, str(file) in out, out.endswith(INCOMPLETE)) == (0, True, True)
+        assert (status, str(file) in out, out.endswith(INCOMPLETE)) == (2, True, True)
         file.write_text(secret)
         role = f"auth/{kind}/role/mesh"
         vault.ask("DELETE", role)
@@ -106,7 +106,7 @@ def test_the_check_logs_in_once_and_changes_nothing(tmp_path, vault, kind):
         assert secret not in out
 
 
-def test_what_vault_denies_is_a_blocker_and_what_it_hides_is_a_note(tmp_path, vault):
+def test_what_vault_denies_is_a_blocker_and_what_it_hides_a_warning(tmp_path, vault):
     token = new_token(vault)
     with cluster_with(tmp_path, vault, token=token) as cluster:
         cluster.start(PYCONSUL)
@@ -124,7 +124,7 @@ def test_what_vault_denies_is_a_blocker_and_what_it_hides_is_a_note(tmp_path, va
         expect(3, f"lacks the capability update on {SIGN}")
         hidden = POLICY + 'path "sys/capabilities-self" { capabilities = ["deny"] }'
         vault.ask("PUT", "sys/policies/acl/mesh", policy=hidden)
-        expect(0, "rejected sys/capabilities-self", INCOMPLETE)
+        expect(2, "rejected sys/capabilities-self", INCOMPLETE)
         vault.ask("POST", "mesh-root/root/rotate/internal", common_name="next")
         issuers = vault.ask("LIST", "mesh-root/issuers")["data"]["key_info"].items()
         [new] = [name for name, info in issuers if not info["is_default"]]
@@ -136,7 +136,7 @@ def test_what_vault_denies_is_a_blocker_and_what_it_hides_is_a_note(tmp_path, va
         vault.ask("POST", "auth/token/revoke", token=token)
         expect(3, "Correct the Token")
         vault.stop()
-        expect(0, "request to Vault failed", INCOMPLETE)
+        expect(2, "request to Vault failed", INCOMPLETE)
 
 
 def test_the_check_uses_and_names_the_callers_variables(tmp_path, monkeypatch):
@@ -152,7 +152,7 @@ def test_the_check_uses_and_names_the_callers_variables(tmp_path, monkeypatch):
             status, out = check(server, VAULT_CACERT=files.ca_file)
             assert (status, out.endswith(SAFE), "VAULT_" in out) == (0, True, False)
             status, out = check(server, VAULT_SKIP_VERIFY="1", VAULT_TOKEN="hunter2")
-            assert (status, out.endswith(INCOMPLETE)) == (0, True)
+            assert (status, out.endswith(INCOMPLETE)) == (2, True)
             assert ": VAULT_SKIP_VERIFY, VAULT_TOKEN\n" in out
             assert "hunter2" not in out
             # With a CAFile, no variable of the server can explain a failure.

@@ -355,12 +355,12 @@ def test_the_files_say_whether_a_server_needs_the_login(
 
 
 @pytest.mark.parametrize(("is_down", "cause"), [(True, "refused"), (False, "denied)")])
-def test_in_place_works_without_the_cluster(agent, run, tmp_path, is_down, cause):
+def test_in_place_warns_without_the_cluster(agent, run, tmp_path, is_down, cause):
     agent.down = is_down
     agent.answer("GET /v1/snapshot", b"Permission denied", 403)
     status, text = check(run, "-in-place", f"-config-file={server_config(tmp_path)}")
-    assert status == 0
-    assert text.startswith("note: The running cluster could not be checked")
+    assert status == 2
+    assert text.startswith("warning: The running cluster could not be checked")
     assert f"{cause}. If peers or agentless proxies" in text
 
 

@@ -9,6 +9,7 @@ from certificates import server_files
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from intro_tokens import authorization
+from newer_snapshots import archive_of
 from oidc_providers import shared_stub
 
 from pyconsul.cli.commands.migrate import restart
@@ -44,7 +45,7 @@ def test_valid_tls_files_pass(check, tls):
 
 
 @pytest.mark.parametrize("name", ["ca_file", "cert_file", "key_file"])
-def test_a_damaged_tls_file_is_a_blocker_and_a_missing_one_is_a_note(check, tls, name):
+def test_a_damaged_tls_file_is_a_blocker_and_a_missing_one_a_warning(check, tls, name):
     Path(tls[name]).write_text("damaged")
     status, out = check("-in-place", tls={"defaults": tls})
     assert (status, tls[name] in out) == (3, True)
@@ -52,10 +53,17 @@ def test_a_damaged_tls_file_is_a_blocker_and_a_missing_one_is_a_note(check, tls,
     assert check(tls={"defaults": tls})[0] == 0
     Path(tls[name]).unlink()
     status, out = check("-in-place", tls={"defaults": tls})
-    assert (status, tls[name] in out, out.splitlines()[-1]) == (0, True, INCOMPLETE)
+    assert (status, tls[name] in out, out.splitlines()[-1]) == (2, True, INCOMPLETE)
 
 
-def test_a_key_that_the_caller_may_not_read_is_a_note(check, tls, monkeypatch):
+def test_settings_from_flags_leave_a_check_in_place_incomplete(check, tmp_path):
+    assert check("-in-place")[0] == 0
+    (tmp_path / "data/raft").mkdir(parents=True)
+    status, out = check("-in-place")
+    assert (status, "server = true" in out, check()[0]) == (2, True, 0)
+
+
+def test_a_key_that_the_caller_may_not_read_is_a_warning(check, tls, monkeypatch):
     load = restart.AgentTls
 
     def load_without_root(config):
@@ -70,7 +78,7 @@ def test_a_key_that_the_caller_may_not_read_is_a_note(check, tls, monkeypatch):
     Path(tls["key_file"]).chmod(0)
     status, out = check("-in-place", tls={"defaults": tls})
     assert "permission denied" in out
-    assert (status, out.splitlines()[-1]) == (0, INCOMPLETE)
+    assert (status, out.splitlines()[-1]) == (2, INCOMPLETE)
 
 
 @pytest.mark.parametrize("feature", ["auto_encrypt", "auto_config"])
@@ -129,13 +137,17 @@ def test_an_algorithm_that_only_consul_accepts(
     assert check_server(check, tls, **static)[:2] == (status, named)
 
 
-def test_only_in_place_fetches_the_issuers_keys(check, tls):
+def test_only_in_place_fetches_the_issuers_keys(agent, check, tls):
     url = shared_stub().url
+    agent.answer("GET /v1/snapshot", archive_of())
+    agent.answer("GET /v1/agent/members", [])
+    agent.answer("GET /v1/agent/self", {})
+    agent.answer("GET /v1/catalog/datacenters", ["dc1"])
     static = {"jwks_url": f"{url}/keys", "jwt_supported_algs": ["RS256"]}
     assert check_server(check, tls, "-in-place", **static)[:2] == (3, "ES256")
     status, named, _ = check_server(check, tls, **static)
     assert (status, "ES256" in named, "RS256" in named) == (0, True, False)
     status, _, out = check_server(check, tls, "-in-place", jwks_url=f"{url}/missing")
-    assert (status, "JWT issuer was not checked" in out) == (0, True)
+    assert (status, "JWT issuer was not checked" in out) == (2, True)
     status, _, out = check_server(check, tls, "-in-place", oidc_discovery_url=url)
     assert (status, "JWT" in out) == (0, False)

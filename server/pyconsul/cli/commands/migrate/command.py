@@ -6,6 +6,7 @@ import os
 import tempfile
 from collections.abc import Iterator
 from contextlib import closing
+from dataclasses import replace
 from typing import TYPE_CHECKING, BinaryIO, cast
 
 from pyconsul.cli.agent_client import AgentClient
@@ -38,13 +39,14 @@ _INCOMPLETE = "The check is incomplete. Review the findings before you migrate."
     "  datacenter, which needs a management token. With configuration files, it also\n"
     "  reads their data_dir, and compares their join addresses with the members.\n\n"
     "  The exit status is 0 if there are only notes, 2 for warnings, 3 for blockers,\n"
-    "  and 1 if the check could not run. What it could not try is a note.",
+    "  and 1 if the check could not run. What it could not try is a warning with\n"
+    "  -in-place, and otherwise a note.",
     Flag("snapshot", "Path to a Consul snapshot to check.", FILE),
     Flag(
         "in-place",
         "The agent will start here, on Consul's data_dir, so data that it cannot "
         "import is a blocker, not a note. Also try its TLS files, JWT issuer and Vault "
-        "CA, and check a server's datacenter if the agent and the token allow it.",
+        "CA, and check a server's datacenter, which needs a management token.",
         BOOL,
     ),
     *_CONFIG_FLAGS,
@@ -54,8 +56,13 @@ def _check(flags: Flags) -> int:
     if flags.operands:
         raise CommandError("Use -snapshot, -config-dir or -config-file to check a path")
     as_json = wants_json(flags)
+    # An installer replaces the program if a check in place exits with status 0.
+    unchecked = Severity.WARNING if flags.switch("in-place") else Severity.NOTE
     results = {
-        source: sorted(findings, key=lambda item: -item.severity.value)
+        source: sorted(
+            (replace(f, severity=unchecked) if f.is_unchecked else f for f in findings),
+            key=lambda item: -item.severity.value,
+        )
         for source, findings in _sources(flags)
     }
     if "cluster" in results:
@@ -139,7 +146,6 @@ def _check_in_place(flags: Flags, config: AgentConfig, ca: MeshCA) -> Iterator[F
             findings, has_grpc_tls=has_grpc_tls, has_range=bool(virtual_cidr(config))
         )
     except (CommandError, ClientError, OSError) as error:
-        # Installers also run this check without a token, or after Consul has stopped.
         text = f"The running cluster could not be checked: {error}"
         if not has_grpc_tls:
             text += (

@@ -30,7 +30,7 @@ class Finding:
 
     @classmethod
     def unchecked(cls, message: str) -> Finding:
-        """Return a note about something that the check could not try."""
+        """Return a finding about something that the check could not try."""
         return cls(Severity.NOTE, message, is_unchecked=True)
 
 
