@@ -179,6 +179,9 @@ _MODULES = {
     ".commands.migrate.status": {
         "migrate status": "Shows a live migration's progress and its next step"
     },
+    ".commands.migrate.virtual_ips": {
+        "migrate restore-virtual-ips": "Sets manual virtual IPs again after a hand-back"
+    },
     ".commands.monitor": {"monitor": "Streams the agent's log"},
     ".commands.operator.area": {
         "operator area create": "Creates a network area",

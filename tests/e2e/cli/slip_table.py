@@ -209,6 +209,7 @@ CHANGING = {
         ),
     ),
     "migrate hand-back": Use("-data-dir=<tree>", succeeds=False),
+    "migrate restore-virtual-ips": _only_slips("''", "empty", "missing", "web.hcl"),
     "operator area create": Use("-peer-datacenter=near"),
     "operator area delete": Use(
         "-peer-datacenter=<far>", is_local=True, slips=("-id=far",)

@@ -87,6 +87,7 @@ UNRECORDED = {
     "kv rollback",
     "migrate check",
     "migrate hand-back",
+    "migrate restore-virtual-ips",
     "migrate status",
     "restart",
     "secure-init",

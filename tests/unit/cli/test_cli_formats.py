@@ -48,6 +48,7 @@ ONE_ANSWER = {
     "login",
     "logout",
     "migrate hand-back",
+    "migrate restore-virtual-ips",
     "monitor",
     "operator area create",
     "operator area delete",

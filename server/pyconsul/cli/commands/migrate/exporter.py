@@ -18,6 +18,7 @@ from pyconsul.agent.takeover.survey import (
 from pyconsul.cli.commands.migrate.finding import one_line
 from pyconsul.cli.commands.migrate.losses import find_losses, is_applied_as_by_consul
 from pyconsul.cli.commands.migrate.stopped_server import StoppedServer
+from pyconsul.cli.commands.migrate.virtual_ips import REPORT_PREFIX
 from pyconsul.net.consul_store.errors import StoreError
 from pyconsul.net.consul_store.log import BOLT_FILE, Vote, write_log
 from pyconsul.net.consul_store.snapshots import write_snapshot
@@ -71,7 +72,7 @@ def export(directory: Path, version: Version, ignored: Collection[str] = ()) -> 
     if len(server.members.servers) > 1 and not expects_consul:
         # Only a leader with Consul's backup writes by Consul's rules in the meantime.
         text += "\nStop and convert all servers before you start Consul on any of them."
-    return text + "".join(f"\nSet again in Consul: {body}" for body in manual_ips)
+    return text + "".join(f"\n{REPORT_PREFIX}{body}" for body in manual_ips)
 
 
 def _stage(

@@ -34,7 +34,7 @@ OLDEST_HAND_BACK = (1, 20)
     Flag(
         "ignore",
         "With the value manual-virtual-ips, accept that Consul loses those addresses, "
-        "and print them.",
+        "and print them for 'pyconsul migrate restore-virtual-ips'.",
     ),
     client=False,
 )
