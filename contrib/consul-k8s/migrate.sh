@@ -30,9 +30,12 @@ is_set() { [ -n "$(field "$1" "$2")" ]; }
 wait_until() { # wait_until DESCRIPTION COMMAND...
   local end=$((SECONDS + WAIT_S)) notice=$((SECONDS + 15))
   until "${@:2}" 2>/dev/null; do
-    [ $SECONDS -lt $end ] || fail "Timed out while waiting for $1."
-    [ $SECONDS -lt $notice ] || { echo "Waiting for $1" && notice=$((SECONDS + 60)); }
     sleep 1
+    [ $SECONDS -ge $notice ] || [ $SECONDS -ge $end ] || continue
+    echo "Waiting for $1"
+    "${@:2}" && return # Only this attempt shows its errors.
+    [ $SECONDS -lt $end ] || fail "Timed out while waiting for $1."
+    notice=$((SECONDS + 60))
   done
 }
 
@@ -54,7 +57,7 @@ find_release() {
 
 # The commands run in a copy of a server's pod, which has the server's files but does not
 # share its memory limit. The label app keeps the injector's webhook from being called.
-start_tool() { # start_tool POD [JSON_PATCH_OPERATIONS [VOLUMES]]
+start_tool() { # start_tool POD JSON_PATCH_OPERATIONS VOLUMES [POD_FIELD]
   k delete pod $TOOL --ignore-not-found >/dev/null
   k get pod "$1" -o json | k patch --local -f - -o json --type=json -p "
     - {op: replace, path: /metadata, value: {name: $TOOL,
@@ -66,10 +69,10 @@ start_tool() { # start_tool POD [JSON_PATCH_OPERATIONS [VOLUMES]]
     - {op: remove, path: /spec/containers/0/ports}
     - {op: remove, path: /spec/containers/0/readinessProbe}
     - {op: add, path: /spec/containers/0/resources/requests, value: {cpu: 1m, memory: 1Mi}}
-    ${2:-}" | k patch --local -f - -o json -p "
+    $2" | k patch --local -f - -o json -p "
     spec:
       {affinity: null, topologySpreadConstraints: null, ephemeralContainers: null,
-       restartPolicy: Never, terminationGracePeriodSeconds: 1, ${3:+volumes: $3,}
+       restartPolicy: Never, terminationGracePeriodSeconds: 1, volumes: $3, ${4:+$4,}
        initContainers: [{name: hand-back, \$patch: delete}],
        containers: [{name: consul, image: '$PYCONSUL_IMAGE', command: [sleep, '86400']}]}" |
     k create -f - >/dev/null
@@ -87,10 +90,22 @@ has_tool_started() {
   esac
 }
 
+data_volume() { # data_volume FIELDS
+  echo "[{name: $(field "$statefulset" '.spec.volumeClaimTemplates[0].metadata.name'), $1}]"
+}
+
 # A copy that held the server's volume could keep the server from moving to another node.
-without_data() {
-  echo "[{name: $(field "$statefulset" '.spec.volumeClaimTemplates[0].metadata.name'),
-    persistentVolumeClaim: null, emptyDir: {}}]"
+without_data() { data_volume 'persistentVolumeClaim: null, emptyDir: {}'; }
+
+# SELinux would relabel a writable volume for the copy, and the server would lose access.
+read_only_data() { data_volume 'persistentVolumeClaim: {readOnly: true}'; }
+
+# Only a container with the server's SELinux level can read its files.
+same_selinux_level() { # same_selinux_level POD
+  local level
+  level=$(k exec "$1" -c consul -- cat /proc/self/attr/current 2>/dev/null | tr -d '\0' |
+    sed -n 's/^[^:]*:[^:]*:[^:]*:\(s[0-9][0-9sc:,.-]*\)$/\1/p') || true
+  [ -z "$level" ] || echo "securityContext: {seLinuxOptions: {level: '$level'}}"
 }
 
 # This runs a command with the address of a server. The token precedes its input.
@@ -110,16 +125,25 @@ $2"
 pyconsul() { in_tool "$1" "" pyconsul "${@:2}"; }
 
 check() {
-  local pod flags file=/consul/extra-config/extra-from-values.json
+  local pod flags status worst=0 file=/consul/extra-config/extra-from-values.json
   flags=$(field "$statefulset" ".spec.template.spec.containers$CONTAINER.command[2]" |
     grep -oE -- '-config-(dir|file)=[^ ]+')
   for pod in "${servers[@]}"; do
     echo "Checking $pod"
-    start_tool "$pod"
-    k exec "$pod" -c consul -- cat $file | k exec -i $TOOL -c consul -- sh -c "cat > $file"
-    pyconsul "$pod" migrate check -in-place $flags
+    start_tool "$pod" "" "$(read_only_data)" "$(same_selinux_level "$pod")"
+    status=0
+    k exec "$pod" -c consul -- cat $file | k exec -i $TOOL -c consul -- sh -c "cat > $file" ||
+      status=1
+    [ $status != 0 ] || pyconsul "$pod" migrate check -in-place $flags || status=$?
+    # A check that could not run is worse than a warning, because it can hide a blocker.
+    case $worst,$status in
+      *,0 | 3,* | 1,2) ;;
+      *,[23]) worst=$status ;;
+      *) worst=1 ;;
+    esac
   done
   check_cpu
+  return $worst
 }
 
 # A server at its limit answers logins after the 5 s for which a client pod waits.
@@ -308,33 +332,18 @@ require_offer() { # require_offer POD FLAG...
 
 # Each report begins with its time, and the newest one has the current addresses.
 restore_manual_ips() {
-  local pod report ips newest=
+  local pod report newest=
   for pod in "${servers[@]}"; do
     report=$(k exec "$pod" -c consul -- sh -c "[ ! -e $REPORT ] || cat $REPORT")
     [[ $report < $newest ]] || newest=$report
   done
-  ips=$(sed -n 's/^Set again in Consul: //p' <<<"$newest")
-  [ -z "$ips" ] || wait_until "the leader to accept the manual virtual IPs" set_manual_ips "$ips"
+  if [[ $newest = *"Set again in Consul: "* ]]; then
+    wait_until "the leader to accept the manual virtual IPs" \
+      in_tool "$name-0" "$newest" pyconsul migrate restore-virtual-ips -
+  fi
   for pod in "${servers[@]}"; do
     k exec "$pod" -c consul -- rm -f $REPORT
   done
-}
-
-# The leader skips a write that would not change its own copy, so each list is cleared.
-# If the leader has a list, that one is at least as new as the report's.
-set_manual_ips() {
-  in_tool "$name-0" "$1" python3 -c '
-import json, os, ssl, sys, httpx
-context = ssl.create_default_context(cafile=os.environ.get("CONSUL_CACERT"))
-headers = {"X-Consul-Token": os.environ["CONSUL_HTTP_TOKEN"]}
-url, name = os.environ["CONSUL_HTTP_ADDR"] + "/v1/", {"sni_hostname": "localhost"}
-with httpx.Client(verify=context, headers=headers, timeout=30, trust_env=False) as client:
-    for body in map(json.loads, sys.stdin):
-        chain = client.get(url + "discovery-chain/" + body["Service"], extensions=name)
-        current = chain.is_success and chain.json()["Chain"].get("ManualVirtualIPs")
-        for ips in [], current or body["ManualVIPs"]:
-            sent = body | {"ManualVIPs": ips}
-            client.put(url + "internal/service-virtual-ip", json=sent, extensions=name).raise_for_status()'
 }
 
 hand_back() {

@@ -198,7 +198,7 @@ def test_the_hand_back_returns_to_consul(consul_release):
         set_manual_ip(release, service, address)
     with replacing_servers(release, "Go back", "consul"):
         # The first new pod is still paused, and then all servers are converted.
-        for text in ("migrate hand-back", "service-virtual-ip"):
+        for text in ("migrate hand-back", "restore-virtual-ips"):
             release.environment["KILL_AT"] = text
             assert "Killed" in release.run(KILLED + steps("Go back"), fails=True)
         set_manual_ip(release, "cache", "10.244.9.21")
