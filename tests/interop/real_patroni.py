@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import functools
 import itertools
 import os
 import re
@@ -22,18 +21,11 @@ import yaml
 from cluster import Cluster
 from foreign import showing
 from manual_policies import policy
+from real_postgres import AS_USER
 from typed_docs import ROOT
 
 PAGE = "docs/how-to/use/integrations.md"
 PATIENCE_S = 120
-# PostgreSQL refuses to run as root. Unlike another user, a user namespace can still
-# read the checkout and the temporary directory.
-AS_USER = [] if os.geteuid() else ["unshare", "--map-user=65534", "--map-group=65534"]
-
-
-@functools.cache
-def can_leave_root():
-    return subprocess.run([*AS_USER, "true"], capture_output=True).returncode == 0
 
 
 def guide_block(language, containing):

@@ -9,7 +9,8 @@ import pytest
 import yaml
 from cluster import Namespaces
 from foreign import needs
-from real_patroni import PATIENCE_S, Site, can_leave_root, guide_block
+from real_patroni import PATIENCE_S, Site, guide_block
+from real_postgres import can_leave_root
 
 pytestmark = [
     needs("postgres"),

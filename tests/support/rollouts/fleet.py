@@ -67,6 +67,7 @@ class Fleet:
         registers=False,
         drain_s=0,
         has_rollout=True,
+        on_reload="changed",
         keys=None,
         judge=Judge,
     ):
@@ -79,6 +80,7 @@ class Fleet:
         self.logins = {}
         """The password of each user in ``extra``, until a rotation revokes it."""
         self.has_rollout, self.drain_s = has_rollout, drain_s
+        self.on_reload = on_reload
         self.has_sites = bool(keys)
         self.has_leader = True
         self.other_sessions = []

@@ -126,6 +126,8 @@ class Process:
     """One run of a tool on a ``Host``."""
 
     adapter = child = None
+    is_urgent = True
+    """Whether a credential must not wait for as long as a reload's restart."""
 
     def __init__(self, host):
         self.host, self.fleet = host, host.fleet
@@ -205,6 +207,9 @@ class Process:
             self.fleet.after(0.002, self.host.read_data)
         return secret
 
+    def probe_failed(self):
+        pass
+
     async def aclose(self):
         pass
 
@@ -226,7 +231,7 @@ class EnvconsulProcess(Process):
             "required": ["MODE"] * fleet.requires_mode,
             "wait": f"{fleet.wait_s}s:1h" if fleet.wait_s else "0s",
             "pristine": True,
-            "on_reload": "changed",
+            "on_reload": fleet.on_reload,
         }
         given = common.load([], _ENVIRON, schema.check(values, SCHEMA, "c"), SCHEMA)
         config = self._config = Config(given, _ENVIRON, direct=False)
@@ -462,7 +467,7 @@ async def _fleet_problem(block):
     return problem
 
 
-def _watch(state, on_results):
+def _watch(state, on_results, on_outage):
     return SimpleNamespace(run=lambda: _process().watch(on_results), problem=str)
 
 

@@ -72,8 +72,16 @@ class Coordinator:
 
     def pending_lease(self) -> float | None:
         """Return the shortest lease, if the child lacks variables that it may have."""
+        store = self._state.secrets
         is_outdated = self._child.is_started and self._state.is_child_outdated
-        return self.held.lease_s if is_outdated else None
+        # A reload's restart also applies the replacement of a revoked credential.
+        is_urgent = self.adapter.children.defers() and store and store.manager.is_urgent
+        return self.held.lease_s if is_outdated or is_urgent else None
+
+    def probe_failed(self) -> None:
+        """Ask Vault early whether a secret is revoked."""
+        if (store := self._state.secrets) is not None:
+            store.manager.probe_failed()
 
     def problem_of(self, candidate: Candidate[Held]) -> str:
         """Return an error if a variable of the candidate is missing or invalid."""

@@ -61,13 +61,15 @@ class SecretStore:
         return None if isinstance(self._outcome, ToolError) else self._outcome
 
     def problem(self) -> str:
-        """Return why a secret cannot be read, or ``""``."""
+        """Return why a secret is unusable, or ``""``. An outage alone is no reason."""
         for source in self._config.secrets:
-            error = self.manager.subscribe(source.request).error
+            subscription = self.manager.subscribe(source.request)
+            has_value = source.query in self._known
+            error = subscription.rejection if has_value else subscription.error
             is_optional = source.optional and isinstance(error, MissingSecretError)
-            if error is not None and not is_optional:
+            if error and not (is_optional or subscription.problem):
                 return f"secret {source.request}: {error}"
-        return ""
+        return self.manager.status().problem
 
     async def wait(self, on_delay: Callable[[], None]) -> Results:
         """Wait until every secret has a value, and return the values.

@@ -244,6 +244,7 @@ class Service:
 
     def _stop_coordinator(self) -> None:
         if self.coordinator is not None:
+            self.coordinator.adapter.children.forget_reload()
             self.coordinator.adapter.children.detach()
         self.coordinator, self._report.rollout = None, lambda: None
         self._end("coordinator")
@@ -274,7 +275,7 @@ class Service:
         if state.config.sources:
             from .watch import Watch
 
-            watch = Watch(state, self._on_results)
+            watch = Watch(state, self._on_results, self._update)
             self._report.watch_problem = watch.problem
             self._begin("watch", watch.run())
         else:
@@ -298,7 +299,9 @@ class Service:
             return
         secrets = store.results() if store else {}
         is_watching = self._awaits_data or not state.config.once
-        if self._awaits_consul or secrets is None or not is_watching:
+        if secrets is None or not is_watching:
+            return
+        if self._awaits_consul and not self._reloads_without_consul(secrets):
             return
         if not state.merge(secrets, is_running=True):
             return
@@ -310,6 +313,17 @@ class Service:
         if state.variables != before:
             state.counts["changes"] += 1
             state.write_cache()
+
+    def _reloads_without_consul(self, secrets: Results) -> bool:
+        """Let a reload use the last results if a failing watch would hold it up.
+
+        Without a rollout or a new secret, the child keeps running instead.
+        """
+        state = self._state
+        is_needed = state.config.rollout or secrets != state.from_vault
+        if is_needed and self._report.watch_problem() and state.reuse_results():
+            self._awaits_consul = False
+        return not self._awaits_consul
 
     def _settle(self) -> None:
         """React to changed variables after the quiet period of the ``wait`` setting."""
@@ -377,7 +391,7 @@ class Service:
                 self._begin_watch()
 
     def _reloaded(self) -> None:
-        """Choose the variables for the reloaded settings, which takes no slot."""
+        """Choose the variables for the reloaded settings."""
         state, config, held = self._state, self._state.config, self._state.held
         self._awaits_data = False
         self.child.core.rules = config.rules
@@ -401,6 +415,8 @@ class Service:
         """Restart the child, unless ``on_reload`` keeps an unchanged one."""
         state, config = self._state, self._state.config
         self._awaits_rollout = False
+        if self.coordinator is not None:
+            self.coordinator.adapter.children.forget_reload()
         if defect := state.defect_of(state.allowed):  # A rollout holds that value.
             config.logger.warn(f"{defect}; the child keeps its environment")
         elif config.on_reload == "changed" and state.is_start_unchanged:
@@ -409,6 +425,9 @@ class Service:
         else:
             state.mark_applied()
             config.logger.info("the environment changed")
-            self.child.changed(force=True)
+            if self.coordinator is None:
+                self.child.changed(force=True)
+            else:
+                self.coordinator.adapter.children.restart_for_reload(self.child)
         self._settle()
         state.notifier.ready()

@@ -22,6 +22,8 @@ from .naming import sanitized
 from .sources import KeyValues, datacenter_of
 
 if TYPE_CHECKING:
+    from pyconsul_toolkit.vault.records import Request
+
     from .config import CommandLine, Config
     from .environment import Variables
     from .held_variables import HeldVariables
@@ -48,7 +50,7 @@ class State:
         self.unread: set[SourceQuery] = set()
         """The queries whose first read has failed, so that ``fallbacks`` apply."""
         self.from_consul: Variables = {}
-        self._from_vault: Results = {}
+        self.from_vault: Results = {}
         self.variables: Variables = {}
         """The newest variables from Consul and Vault."""
         self.fault = ""
@@ -100,6 +102,7 @@ class State:
             self.secrets = SecretStore(
                 self.config, cached, once=self.is_brief, is_dry=self.line.diff
             )
+            self.secrets.manager.is_in_use = self._has_given
         return self.secrets
 
     def reload_settings(self) -> bool:
@@ -143,6 +146,16 @@ class State:
         self.from_consul = self.collect(self.config.sources, results)
         if is_first:
             self._warn_of_likely_mistakes()
+
+    def reuse_results(self) -> bool:
+        """Apply reloaded settings to the last results; return whether they suffice."""
+        last = {
+            each.query: self.last_result(each.query) for each in self.config.sources
+        }
+        known = {query: result for query, result in last.items() if result is not None}
+        if len(known) == len(last):
+            self.set_results(known)
+        return len(known) == len(last)
 
     def _warn_of_likely_mistakes(self) -> None:
         """Warn about empty sources, and about names that a shell does not accept."""
@@ -199,7 +212,7 @@ class State:
                 return False
             if self.missing(self.held.shown | variables):
                 return False
-        self.variables, self._from_vault = variables, secrets
+        self.variables, self.from_vault = variables, secrets
         return True
 
     def problem_of(self, variables: Variables) -> str:
@@ -242,7 +255,7 @@ class State:
     def update_held(self) -> None:
         """Give the held variables the newest results."""
         if self.held is not None:
-            results = {**self.results, **self._from_vault}
+            results = {**self.results, **self.from_vault}
             self.held.update(self.config, self.from_consul, results)
 
     # The child's environment
@@ -298,6 +311,19 @@ class State:
     def is_start_unchanged(self) -> bool:
         """Whether the child would start with the same command and environment."""
         return self._next() == self._given
+
+    def _has_given(self, request: Request) -> bool:
+        """Return whether the last child or command has got a secret's newest value."""
+        sources = [each for each in self.config.secrets if each.request == request]
+        results = self.secrets and self.secrets.results()
+        if not results or any(
+            results[s.query] is not self.from_vault.get(s.query) for s in sources
+        ):
+            return False
+        newest, given = self.full_environment(self.variables), self._given[1]
+        return all(
+            given.get(n) == newest.get(n) for n in self.collect(sources, results)
+        )
 
     def _next(self) -> tuple[list[str], Variables]:
         return self.config.program.argv, self.full_environment(self.allowed)

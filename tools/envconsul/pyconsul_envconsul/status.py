@@ -5,8 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, cast
 
+import msgspec
+
 from pyconsul_support.system.terminal import printable
 from pyconsul_toolkit.status_command import fetch_status, format_document
+from pyconsul_toolkit.vault.status import VaultStatus
 
 
 def fetch(address: str, *, as_json: bool = False) -> tuple[str, bool]:
@@ -37,6 +40,9 @@ def overview(status: Mapping[str, Any]) -> str:
     ]
     if status["missing"]:
         rows.append(("missing", ", ".join(status["missing"])))
+    if vault := status.get("vault"):
+        doubts = msgspec.convert(vault, VaultStatus).doubts
+        rows += [("vault", text) for text in doubts]
     if problem := status.get("problem"):
         rows.append(("problem", problem))
     return "".join(f"{name:<10}{printable(text)}\n" for name, text in rows)

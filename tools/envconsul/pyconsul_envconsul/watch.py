@@ -64,8 +64,14 @@ class Watch:
     A source in an unreachable datacenter keeps its previous or cached result.
     """
 
-    def __init__(self, state: State, on_results: Callable[[Results], None]) -> None:
+    def __init__(
+        self,
+        state: State,
+        on_results: Callable[[Results], None],
+        on_outage: Callable[[], None],
+    ) -> None:
         self._state, self._config, self._on_results = state, state.config, on_results
+        self._on_outage = on_outage
         self._queries = {query_of(s.query): s.query for s in state.config.sources}
         self._views: Views | None = None
         self._fallbacks: Results = {}
@@ -166,6 +172,8 @@ class Watch:
         self._state.counts["errors"] += 1
         text = f"{describe(self._queries[query])}: {explained(error, query.path)}"
         self._config.logger.warn(f"{text} (retry in {delay:.3g}s)")
+        if error.retryable:
+            asyncio.get_running_loop().call_soon(self._on_outage)
         if not isinstance(error, ApiError):
             return  # An unreachable agent says nothing about another datacenter.
         question, unread = self._queries[query], self._state.unread

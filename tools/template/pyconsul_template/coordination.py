@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import os
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -45,6 +46,7 @@ from pyconsul_toolkit.vault.records import Secret
 
 if TYPE_CHECKING:
     from pyconsul_template.data.vault_provider import VaultProvider
+    from pyconsul_toolkit.vault.manager import SecretManager
 
 log = logging.getLogger("pyconsul_template")
 
@@ -242,7 +244,19 @@ class Coordination:
 
     def pending_lease(self) -> float | None:
         """Return the shortest lease of the credentials that templates do not see."""
-        return self.held.pending_lease
+        lease_s, manager = self.held.pending_lease, self._manager
+        can_wait = lease_s is not None and manager and not manager.is_urgent
+        return math.inf if can_wait else lease_s
+
+    def probe_failed(self) -> None:
+        """Ask Vault early whether a secret is revoked."""
+        if manager := self._manager:
+            manager.probe_failed()
+
+    @property
+    def _manager(self) -> SecretManager | None:
+        provider = self._providers.started.get("vault")
+        return cast("VaultProvider", provider).manager if provider else None
 
     def problem_of(self, candidate: Snapshot) -> str:
         """Return an error if the candidate has templates that cannot be compiled."""
@@ -306,9 +320,9 @@ class Coordination:
 
     async def read_secret(self, source: str, version: int = 0) -> Secret | None:
         """Read a static secret from Vault again; raises VaultError or LookupError."""
-        if (request := self.held.request_of(source)) is None:
+        request, manager = self.held.request_of(source), self._manager
+        if request is None or manager is None:
             raise LookupError(source)
-        manager = cast("VaultProvider", self._providers.started["vault"]).manager
         return await manager.reread(request.at_version(version))
 
 

@@ -15,10 +15,10 @@ import gc
 import logging
 import signal
 import sys
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Collection
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 from pyconsul_client.client import Client
 from pyconsul_client.errors import ClientError
@@ -41,7 +41,7 @@ from pyconsul_template.once import Handover
 from pyconsul_template.output.dry_run import print_to_stdout
 from pyconsul_template.settings.addresses import ALL
 from pyconsul_template.settings.files import config_files
-from pyconsul_template.settings.plans import NONE, ChildPlan, Settings
+from pyconsul_template.settings.plans import NONE, RELOAD, RESTART, ChildPlan, Settings
 
 if TYPE_CHECKING:
     from pyconsul_template.actions.child import Child
@@ -117,6 +117,8 @@ class Service:
         self._runner: Runner | None = None
         self._is_reloading = False
         """Whether new settings are accepted, but ``_runner`` has the old ones."""
+        self._is_reload_undelivered = False
+        """Whether the children of a rollout have yet to be told of the last reload."""
         self._is_reload_rejected = False
         self._connection: Connection | None = None
         self._providers = Providers(settings, self)
@@ -307,6 +309,9 @@ class Service:
             self._start_children,
         )
         self._held = coordination.held if settings.rollout else None
+        coordination.adapter.children.restart_in_order = lambda child: (
+            self._rolling.changed(cast("Child", child), RESTART)
+        )
         coordination.supervise(self._children)
         async with background(self._run_until_stopped(), coordination.run()) as tasks:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -427,8 +432,16 @@ class Service:
         for text in settings.warnings:
             log.warning("%s", text)
         log.warning("configuration reloaded")
-        kept = {c.plan: c for c in self._children if c.plan in settings.children}
-        self._children = [c for c in self._children if c.plan not in kept]
+        if self._coordination is not None and self._held is not None:
+            self._is_reload_undelivered = True
+            running = {child.plan.name: child for child in self._children if child.pid}
+            for plan in settings.children:
+                if (child := running.get(plan.name)) and child.next_plan != plan:
+                    child.replace(plan, server_environment(settings))
+        kept = {
+            c.next_plan: c for c in self._children if c.next_plan in settings.children
+        }
+        self._children = [c for c in self._children if c.next_plan not in kept]
         await self._stop_children(OK)
         self._children = [
             kept[plan] if plan in kept else self._new_child(plan)
@@ -489,9 +502,20 @@ class Service:
     def _after_pass(self, action: str) -> None:
         assert self._runner is not None
         variables, given = self._runner.delivery.variables, action
+        paced = self._coordination if self._is_reload_undelivered else None
+        self._is_reload_undelivered = False
         for child in self._children:
             action = child.set_variables(variables.for_child(child.plan.name), given)
-            if child.is_started and action != NONE:
+            restarts = action == RESTART or (
+                action == RELOAD and child.core.rules.restarts_on_change
+            )
+            if (
+                paced
+                and child.is_started
+                and (restarts or child.plan != child.next_plan)
+            ):
+                paced.adapter.children.restart_for_reload(child)
+            elif child.is_started and action != NONE:
                 self._rolling.changed(child, action)
         self._start_children()
 
@@ -577,6 +601,18 @@ class Service:
             self._held.changed(query)
         elif self._runner is not None:
             self._runner.changed(query)
+
+    def has_applied(self, queries: Collection[Query]) -> bool:
+        """Return whether the output and the children have these queries' results."""
+        runner, held, coordination = self._runner, self._held, self._coordination
+        if runner is None or self._is_reloading or self._rolling.has_pending:
+            return False
+        if coordination is not None and coordination.adapter.children.defers():
+            return False
+        if held is not None and any(map(held.withholds, queries)):
+            return False
+        are_notified = all(c.is_settled or not c.pid for c in self._children)
+        return are_notified and runner.has_delivered(queries)
 
     def _changed(self, query: Query) -> None:
         if self._shared_views is not None:

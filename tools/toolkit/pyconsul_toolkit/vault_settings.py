@@ -270,7 +270,9 @@ class VaultSettings(Block, empty=UNSET):
         zero=UNSET,
     )
     refresh_interval = maybe(
-        interval, "How often to read secrets that have no lease, such as KV secrets."
+        interval,
+        "How often to read KV secrets. Leases and certificates are checked for "
+        "revocation as often, but at most once a minute.",
     )
     lease_renewal_threshold = field(
         _fraction,

@@ -30,6 +30,17 @@ from pyconsul_toolkit.supervisor_rules import ChildRules
 log = logging.getLogger("pyconsul_template")
 
 
+def _rules_of(plan: ChildPlan) -> ChildRules:
+    return ChildRules(
+        plan.command.kill_signal,
+        plan.command.kill_timeout_s,
+        plan.command.splay_s,
+        plan.reload_signal,
+        plan.restart,
+        runs_command=plan.reload_command is not None,
+    )
+
+
 class Child(Supervisor):
     """The child process that the template tool supervises in exec mode."""
 
@@ -38,19 +49,11 @@ class Child(Supervisor):
 
         ``environment`` holds the variables to which the child's filter applies.
         """
-        self.plan = plan
-        rules = ChildRules(
-            plan.command.kill_signal,
-            plan.command.kill_timeout_s,
-            plan.command.splay_s,
-            plan.reload_signal,
-            plan.restart,
-            runs_command=plan.reload_command is not None,
-        )
-        super().__init__(self._open, rules, log.info, log.error)
+        self.plan = self.next_plan = plan
+        """The settings of the running process, and those of the next one."""
+        super().__init__(self._open, _rules_of(plan), log.info, log.error)
         self.on_slow_stop = log.warning
         self._environment = environment
-        self._configured = plan.command.environment(environment)
         self._variables: dict[str, str] = {}
         self._must_reload = asyncio.Event()
 
@@ -78,7 +81,13 @@ class Child(Supervisor):
         can_reload = not self.core.rules.restarts_on_change
         return RESTART if can_reload or action == RESTART else RELOAD
 
+    def replace(self, plan: ChildPlan, environment: Mapping[str, str]) -> None:
+        """Give the child's next process other settings."""
+        self.next_plan, self._environment = plan, environment
+
     def _open(self) -> ChildProcess:
+        self.plan, drains = self.next_plan, self.core.rules.drains
+        self.core.rules = _rules_of(self.plan)._replace(drains=drains)
         command = self.plan.command
         is_shell = command_of(command.argv) is not None
         program = Program(
@@ -87,7 +96,7 @@ class Child(Supervisor):
         # In a terminal's foreground, the child must stay in our process group.
         group = not processes.is_in_foreground()
         argv = program.argv_for(group=group)
-        env = with_variables(self._configured, self._variables)
+        env = with_variables(command.environment(self._environment), self._variables)
         try:
             process = processes.popen(argv, env=env, group=group)
         except (OSError, ValueError) as error:

@@ -218,6 +218,10 @@ class HeldViews:
             for query in self._results:
                 self._hold_if_remote(query, snapshot)
 
+    def withholds(self, query: Query) -> bool:
+        """Return whether a query has a new credential that waits for ``show``."""
+        return query in self._credentials
+
     def holds(self, query: Query) -> bool:
         """Return whether a query's result is rolled out, unlike service membership."""
         return query in self._newest

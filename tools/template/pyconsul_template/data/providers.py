@@ -11,7 +11,7 @@ functions that create its queries to a ``Lookups`` subclass.
 from __future__ import annotations
 
 import importlib
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING, Protocol, cast
 
 from pyconsul_client.queries import Query
@@ -51,6 +51,10 @@ class Listener(Protocol):
         render. The value 0 means no limit. With ``None``, the limit comes from the
         ``consul.retry`` settings instead.
         """
+        ...
+
+    def has_applied(self, queries: Collection[Query]) -> bool:
+        """Return whether the output and the children have these queries' results."""
         ...
 
 

@@ -21,6 +21,7 @@ from pyconsul_template.data.vault_records import (
 )
 from pyconsul_template.errors import SourceError
 from pyconsul_toolkit.vault.records import NO_CONTENT, REFRESH, Request, parse_request
+from pyconsul_toolkit.vault.revocation import pki_mount
 
 SECRET_CALL = re.compile(
     r"""\b(secret(OrDefault|_or_default)?|pkiCert|pki_cert)(\(|\s+["`$.(])"""
@@ -40,10 +41,10 @@ class VaultQuery(Query, frozen=True, kw_only=True):
     request: Request
     refresh_s: float | None = None
     is_optional: bool = False
-    certificate_file: str | None = None
-    """For ``pkiCert``, the template's output file, which might hold a reusable
-    certificate.
-    """
+    destination: str = ""
+    """For a request that issues a certificate, the template's output file."""
+    reuses_file: bool = False
+    """Whether a certificate in that file is reused, as for ``pkiCert``."""
 
 
 class VaultCallError(BadLookupError):
@@ -188,7 +189,7 @@ class VaultLookups(Lookups):
         request, refresh_s = parse_request(
             target, body or None, is_list=function == "secrets"
         )
-        is_certificate = function == "pkiCert"
+        is_certificate, is_issued = function == "pkiCert", bool(pki_mount(request))
         if is_certificate and "/sign/" in request.path:
             request = replace(request, local_key="csr" not in dict(request.arguments))
         return VaultQuery(
@@ -197,7 +198,8 @@ class VaultLookups(Lookups):
             request=request,
             refresh_s=refresh_s,
             is_optional=optional,
-            certificate_file=self.destination if is_certificate else None,
+            destination=self.destination if is_certificate or is_issued else "",
+            reuses_file=is_certificate,
         )
 
 

@@ -49,6 +49,10 @@ class VaultProvider:
             once=self._once,
             is_dry=settings.dry or settings.explain,
         )
+        self.manager.is_in_use = lambda request: listener.has_applied(
+            self._results.get(request, {})
+        )
+        self.manager.is_discarded = self._lacks_file
 
     def get(self, query: Query) -> StoredResult:
         """Return the holder of a query's latest result; start the query if new."""
@@ -56,7 +60,7 @@ class VaultProvider:
         results = self._results.setdefault(query.request, {})
         if query not in results:
             find = None
-            if query.certificate_file:
+            if query.reuses_file and query.destination:
                 find = partial(_cached_certificate, query, self._settings.templates)
             subscription = self.manager.subscribe(query.request, find)
             results[query] = StoredResult()
@@ -78,9 +82,36 @@ class VaultProvider:
         self.manager.keep(self._results)
 
     def reload(self, settings: Settings) -> None:
-        """Apply reloaded settings, keeping the current leases and certificates."""
+        """Apply reloaded settings, keeping the valid leases and certificates."""
         self._settings = settings
         self.manager.reload(settings.vault)
+        for request in filter(self._lacks_file, self._results):
+            for result in self._results[request].values():
+                result.ready = False  # The old key must not be written again.
+
+    def tolerates(self, query: Query) -> bool:
+        """Return whether a query's error only leaves its last result unconfirmed."""
+        if not isinstance(query, VaultQuery):
+            return False
+        result = self._results.get(query.request, {}).get(query)
+        if result is None or not result.ready or isinstance(result.data, Exception):
+            return False
+        error = self.manager.subscribe(query.request).rejection
+        return not error or (
+            query.is_optional and isinstance(error, MissingSecretError)
+        )
+
+    def _lacks_file(self, request: Request) -> bool:
+        """Return whether the output of a template with a certificate is absent."""
+        settings = self._settings
+        if settings.dry or settings.explain:
+            return False
+        files = {query.destination for query in self._results.get(request, {})}
+        return any(
+            plan.source.destination in files and not os.path.exists(plan.target.path)
+            for plan in settings.templates
+            if plan.target and plan.source.destination
+        )
 
     async def fill_sinks(self) -> None:
         """Wait until the sinks of ``auto_auth`` have a token; raises ``VaultError``."""
@@ -113,6 +144,9 @@ class VaultProvider:
         data, error = subscription.secret, subscription.error
         is_missing = isinstance(error, MissingSecretError)
         result.error = None if is_missing and query.is_optional else error
+        is_doubtful = subscription.is_loading or subscription.is_revoked
+        if data is not None and is_doubtful and not result.ready:
+            return False
         if data is None and not is_missing:
             # ``-explain`` reports status 400 instead of waiting for it to pass.
             if error is None or (
@@ -149,7 +183,7 @@ def _cached_certificate(
     for plan in plans:
         source = plan.source
         text = _read(source.path, is_output=False) if source.path else source.contents
-        is_own = source.destination == query.certificate_file
+        is_own = source.destination == query.destination
         if source.destination and (is_own or query.request.path in text):
             files = [source.destination, *_WRITTEN.findall(text)]
             (own if is_own else others).extend(map(_read, files))

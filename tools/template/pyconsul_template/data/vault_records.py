@@ -136,7 +136,8 @@ def _record(secret: Secret, number: Callable[[str], Any] | None) -> SecretRecord
         renewable=secret.renewable,
         data=(VersionedData if is_versioned else SecretFields)(_nested(fields)),
         warnings=secret.warnings,
-        auth=auth and SecretAuth(**msgspec.structs.asdict(auth)),
+        auth=auth
+        and SecretAuth(**{n: getattr(auth, n) for n in SecretAuth.__struct_fields__}),
         wrap_info=wrap and SecretWrapInfo(**msgspec.structs.asdict(wrap)),
     )
 

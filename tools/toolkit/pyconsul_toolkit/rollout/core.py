@@ -23,7 +23,7 @@ from .host.planner import Plan, Planner
 from .host.recovery import Attempt, Recovery
 from .host.reports import after_stop, with_results
 from .host.steps import BASELINE_S, Steps
-from .host.turn import Phase, Turn
+from .host.turn import Phase, Refresh, Turn
 from .host.view import View
 from .host.workload import Workload
 from .messages import Fetch, Recall, Remember, Request, Start, Verify, Watch, Write
@@ -188,15 +188,18 @@ class Host[T]:
         """Report that the rollout's keys might have been restored or deleted."""
         self._pacing.reread()
 
-    def refresh(self, deadline: float, *, drains: bool = False) -> None:
+    def refresh(self, deadline: float, cause: Refresh = Refresh.DATA) -> None:
         """Request a refresh, which is applied without a slot at ``deadline``.
 
-        A refresh that ``drains`` the host does not wait for the slots of a trial.
+        A later request can move only the deadline of a reload to a later time.
         """
-        if (pending := self.own.refresh_by) is None:
-            pending, self._pacing.is_fresh = deadline, False
-            self._must_stagger = drains
-        self.own.refresh_by, self.own.refresh_drains = min(deadline, pending), drains
+        own, pending = self.own, self.own.refresh_by
+        if pending is None or (own.refresh is Refresh.RELOAD and cause != own.refresh):
+            self._pacing.is_fresh, self._must_stagger = False, cause is Refresh.DRAIN
+        if pending is None or own.refresh is Refresh.RELOAD:
+            own.refresh_by, own.refresh = deadline, cause
+        elif cause is not Refresh.RELOAD:
+            own.refresh_by, own.refresh = min(deadline, pending), cause
 
     def _stagger(self, now: float) -> None:
         """Keep the many hosts that will get no slot from draining at one deadline."""
@@ -480,7 +483,9 @@ class Host[T]:
             pacing.recount_at = math.inf
             return Watch() if self._is_involved else None
         is_due = pacing.recount_at <= now
-        must_drain = self.own.refresh_by is not None and self.own.refresh_drains
+        must_drain = (
+            self.own.refresh_by is not None and self.own.refresh != Refresh.DATA
+        )
         if is_due and (has_others or must_drain or view.overdue(now) - self._holding):
             pacing.has_waited = True
             return Fetch(with_sessions=True)

@@ -89,7 +89,14 @@ class Tool[T](Protocol):
         ...
 
     def pending_lease(self) -> float | None:
-        """Return the lease (0 without one) of data that waits for a refresh."""
+        """Return the lease (0 without one) of data that waits for a refresh.
+
+        It is infinite if a reload has only replaced credentials that are still valid.
+        """
+        ...
+
+    def probe_failed(self) -> None:
+        """Ask Vault early whether a secret is revoked."""
         ...
 
     def problem_of(self, candidate: Candidate[T]) -> str:

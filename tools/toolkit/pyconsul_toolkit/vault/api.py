@@ -20,14 +20,19 @@ from .errors import (
     MissingSecretError,
     NotReadyError,
     RejectedError,
+    UnavailableError,
+    VaultError,
 )
 from .records import NO_CONTENT, Request, Secret
 from .responses import not_from_vault
+from .revocation import certificate_path, certificate_time_left, lease_time_left
 from .tokens import Token, TokenKeeper, invalid_token
 
 NO_KEYS = msgspec.Raw(b'{"keys": []}')
 WRAP_TTL = "5m"
 """The default of Vault's own client for a write to ``sys/wrapping/wrap``."""
+CERTIFICATE_TIMEOUT_S = 5.0
+_LIMITED = "it is not looked up, because the token has a limited number of uses"
 _CAPABILITIES = {"read": "read", "list": "list", "write": "create or update"}
 
 
@@ -134,18 +139,53 @@ class Api:
             raise not_from_vault("sys/leases/renew", 204)
         return (response.auth or response).lease_duration
 
-    async def time_left(self, secret: Secret) -> int | None:
-        """Return the seconds until a lease expires, or ``None`` if it is invalid."""
+    async def time_left(self, request: Request, secret: Secret) -> float:
+        """Ask for how many seconds a lease or certificate is valid, with one request.
+
+        The result is 0 only if Vault says that it is revoked or has expired.
+        """
+        if path := certificate_path(request, secret):
+            # The path needs no token. A start must not wait long for a saved file.
+            outcome = await self._ask("GET", path, "", timeout_s=CERTIFICATE_TIMEOUT_S)
+            return certificate_time_left(outcome)
+        if secret.auth is None:
+            return await self._lease_time_left(secret)
+        if secret.auth.num_uses:
+            raise RejectedError(_LIMITED)
+        path, token = "auth/token/lookup-self", secret.auth.client_token
+        outcome = await self._ask("GET", path, token)
+        return 0 if isinstance(outcome, InvalidTokenError) else lease_time_left(outcome)
+
+    async def _lease_time_left(self, secret: Secret) -> float:
+        token = await self._tokens.current()
+        if token.num_uses:
+            raise RejectedError(_LIMITED)
+        body = {"lease_id": secret.lease_id}
+        outcome = await self._ask("PUT", "sys/leases/lookup", token.value, body)
+        if isinstance(outcome, InvalidTokenError):
+            self._tokens.revoked(token)
+        elif isinstance(outcome, Secret):
+            token.accepted()
+        return lease_time_left(outcome)
+
+    async def _ask(
+        self,
+        method: str,
+        path: str,
+        token: str,
+        body: Mapping[str, str] | None = None,
+        timeout_s: float | None = None,
+    ) -> Secret | VaultError:
+        request = self._context.connection.request
         try:
-            response = await self._on_lease(secret, "lookup")
-        except (RejectedError, MissingSecretError) as error:
-            if not error.status:
-                raise
-            return None
-        if response is NO_CONTENT:
-            raise not_from_vault("sys/leases/lookup", 204)
-        left = response.fields().get("ttl")
-        return left if isinstance(left, int) and left > 0 else None
+            async with asyncio.timeout(timeout_s):
+                return await request(
+                    method, path, token=token, body=body, private=body, is_urgent=True
+                )
+        except VaultError as error:
+            return error
+        except TimeoutError:
+            return UnavailableError(f"Vault has not responded within {timeout_s:g}s")
 
     async def revoke(self, secret: Secret) -> None:
         """Revoke a lease."""
@@ -158,7 +198,7 @@ class Api:
             return (await self._send(path, "", body, body, is_urgent=True))[0]
         try:
             return await self._context.connection.request(
-                "GET" if action == "lookup" else "PUT",
+                "PUT",
                 f"auth/token/{action}-self",
                 token=secret.auth.client_token,
                 is_urgent=True,
@@ -197,7 +237,7 @@ class Api:
                 is_urgent=is_urgent,
                 wrap_ttl=wrap_ttl,
             )
-            token.is_refused = False
+            token.accepted()
             return response, token
 
         token = await self._tokens.current()
@@ -208,6 +248,7 @@ class Api:
         try:
             result = await send(other)
         except InvalidTokenError:
+            self._tokens.revoked(other)
             raise invalid_token(other) from None
         except MissingSecretError, RejectedError:
             self._tokens.confirm(other)

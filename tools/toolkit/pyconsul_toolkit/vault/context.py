@@ -33,6 +33,8 @@ class Context:
     random: Random = field(default_factory=Random)
     throttled_at: float = -math.inf
     """When a rate limit was last logged."""
+    is_lookup_denied: bool = False
+    """Whether the denial of a lease's lookup has been logged."""
 
     def backoff(self) -> Backoff:
         """Return a new ``Backoff`` that computes the delays between retries to Vault.

@@ -28,6 +28,8 @@ REPLACE_BEFORE = (0.28, 0.35)
 The fraction is chosen at random from this range. This applies to a lease that has
 reached its maximum TTL.
 """
+RETRY_DENIED_BEFORE = (0.23, 0.3)
+"""When to repeat a denied renewal, as a range of fractions of the TTL that remain."""
 CAPPED_BELOW = 0.9
 """The fraction of a lease's TTL below which a renewal indicates the maximum TTL.
 
@@ -101,6 +103,14 @@ class Schedule:
         """Stop renewing the lease, and schedule its replacement well before expiry."""
         self.renew_at = math.inf
         self.replace_at = self.expires_at - self.ttl * random.uniform(*REPLACE_BEFORE)
+
+    def renewal_denied(self, now: float, random: Random) -> None:
+        """Try once more before the replacement, because a policy can be corrected."""
+        if self.expires_at - now > self.ttl * RETRY_DENIED_BEFORE[1]:
+            left = self.ttl * random.uniform(*RETRY_DENIED_BEFORE)
+            self.renew_at = self.expires_at - left
+        else:
+            self.renew_at, self.replace_at = math.inf, now
 
     def renewal_failed(self, delay: float, now: float, *, is_rejected: bool) -> None:
         """Schedule the retry of a failed Vault lease renewal in at most ``delay``

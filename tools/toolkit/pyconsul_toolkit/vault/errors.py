@@ -41,3 +41,8 @@ class InvalidTokenError(DeniedError):
 
 class RejectedError(VaultError):
     """The request or a setting is invalid, so repeating it will not help."""
+
+
+def is_outage(error: VaultError | None) -> bool:
+    """Return whether Vault is unreachable, sealed, failing or limiting the rate."""
+    return isinstance(error, UnavailableError)

@@ -34,6 +34,7 @@ REVOKE_TIMEOUT_S = 10.0
 SINK_RETRY_S = 2.0
 HEALTH_CHECK_S = (2.0, 3.0)
 """The range of seconds between checks of ``sys/health`` during an outage."""
+IN_USE_POLL_S = 0.25
 
 Finder = Callable[[], SavedSecret | None]
 """A function that looks for a secret to reuse, such as a certificate on disk.
@@ -70,7 +71,13 @@ class SecretManager:
         self._on_update = on_update
         self._once = once
         self._is_dry = is_dry
-        self._tokens = TokenKeeper(self._context, self._token_changed)
+        self.is_in_use: Callable[[Request], bool] = lambda _: True
+        """Returns whether the tool's output and children have a secret's last value."""
+        self.is_discarded: Callable[[Request], bool] = lambda _: False
+        """Returns whether the user has deleted a secret's file, to get a new one."""
+        self._tokens = TokenKeeper(
+            self._context, self._token_changed, self._token_revoked
+        )
         self._api = Api(self._context, self._tokens)
         self._subscriptions: dict[Request, tuple[Subscription, asyncio.Task[None]]] = {}
         self._unused: dict[Request, SavedSecret] = {}
@@ -85,6 +92,7 @@ class SecretManager:
         self._tasks: set[asyncio.Task[None]] = set()
         self._keeper: asyncio.Task[None] | None = None
         self._health_check: asyncio.Task[None] | None = None
+        self._use_check: asyncio.Task[None] | None = None
         self._follower: asyncio.Task[None] | None = None
         self._sink_retry: asyncio.Task[None] | None = None
         self._sink_error = ""
@@ -146,11 +154,24 @@ class SecretManager:
         replaces = settings.namespace != old.namespace or settings.replace_on_reload
         if replaces:
             self._unused.clear()
-        for subscription, _ in self._subscriptions.values():
+        for request, (subscription, _) in self._subscriptions.items():
             subscription.reload(
-                has_moved=settings.address != old.address, replaces=replaces
+                has_moved=settings.address != old.address,
+                replaces=replaces or self.is_discarded(request),
             )
         self._keep_token_if_requested()
+
+    def probe_failed(self) -> None:
+        """Check the leases and certificates early, because the child is unhealthy."""
+        for subscription, _ in self._subscriptions.values():
+            subscription.probe_failed()
+
+    @property
+    def is_urgent(self) -> bool:
+        """Whether the tool has yet to apply a credential that cannot wait long."""
+        now = time.monotonic()
+        earlier = (each.superseded for each, _ in self._subscriptions.values())
+        return any(each.urgent_at <= now for each in earlier if each)
 
     async def fill_sinks(self) -> None:
         """Return once the sinks have a token; raise ``VaultError`` if they get none."""
@@ -169,11 +190,7 @@ class SecretManager:
             raise VaultError(self._sink_error or "auto_auth.sink: there is no token")
 
     def status(self) -> VaultStatus:
-        """Return the expiry times, refresh times and errors of the token and the
-        secrets.
-
-        This can be called from another thread.
-        """
+        """Return the times, errors and problems of the token and the secrets."""
         offset, token = time.time() - time.monotonic(), self._tokens.token
 
         def unix(at: float) -> float | None:
@@ -186,6 +203,9 @@ class SecretManager:
             end = subscription.schedule.expires_at
             if secret and secret.is_leased:
                 end = min(end, token_end)
+            in_use, doubt = subscription.superseded or subscription, subscription.doubt
+            if secret is None or subscription.is_revoked:
+                doubt = ""
             secrets.append(
                 LeaseStatus(
                     path=str(subscription.request),
@@ -193,12 +213,17 @@ class SecretManager:
                     next_refresh_at=unix(max(subscription.next_at, time.monotonic())),
                     renewals=subscription.renewals,
                     error="" if type(error) is MissingSecretError else str(error or ""),
+                    issued_at=None if subscription.is_polled else in_use.received_at,
+                    problem=subscription.problem,
+                    unconfirmed_since=subscription.confirmed_at if doubt else None,
+                    unconfirmed_reason=doubt,
                 )
             )
         return VaultStatus(
             token=LeaseStatus(
                 expires_at=unix(token_end),
                 next_refresh_at=unix(token.schedule.next_at) if token else None,
+                problem=self._tokens.problem,
             ),
             secrets=sorted(secrets, key=lambda secret: secret.path),
         )
@@ -255,6 +280,7 @@ class SecretManager:
     async def _restore(self, subscription: Subscription, find: Finder | None) -> None:
         request = subscription.request
         saved = self._unused.get(request)
+        replaces = saved is not None and self.is_discarded(request)
         if saved is None and find is not None:
             saved = await asyncio.to_thread(find)
             if saved is not None and self._is_issued(saved.secret):
@@ -264,7 +290,7 @@ class SecretManager:
         # If there is no token yet, this raises and the secret stays saved.
         owner = saved.secret.is_leased and (await self._tokens.current()).fingerprint
         if owner in (False, saved.owner):
-            await subscription.restore(saved)
+            await subscription.restore(saved, replaces=replaces)
         self._unused.pop(request, None)
 
     def _is_issued(self, certificate: Secret) -> bool:
@@ -292,12 +318,24 @@ class SecretManager:
                 subscription.token_changed(token.fingerprint)
         if replaced is not None and replaced.secret.is_leased:
             _remember(self._replaced, id(replaced), replaced)
-        if subscription.error is None and not subscription.is_polled:
+        if subscription.is_revoked or not (
+            subscription.error or subscription.is_polled
+        ):
             self._save_soon()
+        if subscription.superseded and (not self._use_check or self._use_check.done()):
+            self._use_check = self._spawn(self._await_use())
         is_checking = self._health_check is not None and not self._health_check.done()
         if isinstance(subscription.error, UnavailableError) and not is_checking:
             self._health_check = self._spawn(self._retry_after_outage())
         self._on_update(subscription)
+
+    async def _await_use(self) -> None:
+        """Forget each replaced credential once the tool has applied its successor."""
+        while any(each.superseded for each, _ in self._subscriptions.values()):
+            await asyncio.sleep(IN_USE_POLL_S)
+            for request, (subscription, _) in self._subscriptions.items():
+                if subscription.superseded and self.is_in_use(request):
+                    subscription.superseded = None
 
     async def _retry_after_outage(self) -> None:
         """End every retry delay when ``sys/health`` changes from failing to passing."""
@@ -329,6 +367,10 @@ class SecretManager:
             subscription.token_changed(token.fingerprint)
         self._save_soon()
         self._write_sinks()
+
+    def _token_revoked(self, token: Token) -> None:
+        for subscription, _ in self._subscriptions.values():
+            subscription.token_revoked(token.fingerprint)
 
     def _write_sinks(self) -> None:
         token = self._tokens.token

@@ -61,6 +61,7 @@ class Auth(Struct, frozen=True):
     metadata: dict[str, str] | None = None
     lease_duration: int = 0
     renewable: bool = False
+    num_uses: int = 0
 
     def __repr__(self) -> str:
         return "<Auth>"

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import time
+
 from msgspec import Struct
 
 from pyconsul_support.runtime.prometheus import Metric
@@ -17,6 +19,13 @@ class LeaseStatus(Struct, frozen=True, kw_only=True):
     """When the secret or token is next renewed, replaced or read again."""
     renewals: int = 0
     error: str = ""
+    issued_at: float | None = None
+    """When Vault issued the lease or certificate that the output or the child has."""
+    problem: str = ""
+    """Why what is in use no longer works; ``/health`` then fails."""
+    unconfirmed_since: float | None = None
+    """When Vault last confirmed the secret, if the last request has not."""
+    unconfirmed_reason: str = ""
 
 
 class VaultStatus(Struct, frozen=True, kw_only=True):
@@ -24,6 +33,23 @@ class VaultStatus(Struct, frozen=True, kw_only=True):
 
     token: LeaseStatus
     secrets: list[LeaseStatus]
+
+    @property
+    def problem(self) -> str:
+        """The first problem of a secret or of the token, or ``""``."""
+        named = (f"secret {s.path}: {s.problem}" for s in self.secrets if s.problem)
+        return next(named, self.token.problem)
+
+    @property
+    def doubts(self) -> list[str]:
+        """A line for each unconfirmed secret."""
+        return [
+            f"secret {secret.path}: unconfirmed since "
+            f"{time.strftime('%Y-%m-%dT%H:%M:%SZ', time.gmtime(since))}: "
+            f"{secret.unconfirmed_reason}"
+            for secret in self.secrets
+            if (since := secret.unconfirmed_since) is not None
+        ]
 
 
 def vault_metrics(status: VaultStatus) -> list[Metric]:
@@ -35,6 +61,7 @@ def vault_metrics(status: VaultStatus) -> list[Metric]:
     for attribute, name, text in (
         ("expires_at", "expiry", "expires"),
         ("next_refresh_at", "next_refresh", "is next renewed or replaced"),
+        ("unconfirmed_since", "unconfirmed_since", "was last confirmed, if in doubt"),
     ):
         if (at := getattr(status.token, attribute)) is not None:
             metric = f"vault_token_{name}_timestamp_seconds"

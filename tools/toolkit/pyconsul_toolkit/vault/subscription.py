@@ -6,6 +6,8 @@ import asyncio
 import math
 import time
 from collections.abc import Callable
+from contextlib import suppress
+from typing import NamedTuple
 
 from . import core
 from .api import NO_KEYS, Api
@@ -17,14 +19,28 @@ from .errors import (
     InvalidTokenError,
     MissingMountError,
     MissingSecretError,
+    NotReadyError,
     VaultError,
+    is_outage,
 )
-from .records import Request, Secret
+from .records import Request, Secret, is_credential
 from .responses import not_from_vault
+from .revocation import Checks, certificate_path
 from .state import SavedSecret
 
 THROTTLED_LOG_S = 60.0
 """Seconds between warnings about a rate limit, which affects many secrets at once."""
+
+
+class Superseded(NamedTuple):
+    """A replaced credential that the tool's output or child still has."""
+
+    received_at: float
+    """The Unix time at which Vault issued it."""
+    ends_at: float
+    """When it expires, or minus infinity if it is revoked."""
+    urgent_at: float
+    """From when its replacement waits for a rollout's slot only for ``max_delay``."""
 
 
 class Subscription:
@@ -49,6 +65,15 @@ class Subscription:
         """
         self.error: VaultError | None = None
         """The error of the last request, or ``None`` if it succeeded."""
+        self.rejection: VaultError | None = None
+        """Why Vault refuses to return the secret. An outage does not change it."""
+        self.is_revoked = False
+        """Whether Vault has revoked ``secret``, which stays until it is replaced."""
+        self.superseded: Superseded | None = None
+        self.doubt = ""
+        """Why the last request has not confirmed ``secret``, or ``""``."""
+        self.confirmed_at = self.received_at = 0.0
+        """The Unix times at which Vault last confirmed ``secret``, and issued it."""
         self.version = 0
         """The number of times that ``secret`` has changed."""
         self.renewals = 0
@@ -68,10 +93,10 @@ class Subscription:
         self._context = context
         self._api = api
         self._notify = notify
-        self._received_at = 0.0
         self._orphaned_at = math.inf
         self._retry_at = 0.0
-        self._verify_at = math.inf
+        self._checks = Checks(context.random)
+        self._is_checkable = False
         self._backoff = context.backoff()
         self._wake = asyncio.Event()
         self._warnings: list[str] | None = None
@@ -89,8 +114,30 @@ class Subscription:
 
     @property
     def next_at(self) -> float:
-        """The monotonic time of the next request."""
-        return min(self.schedule.renew_at, self._verify_at, self._fetch_at())
+        """The monotonic time of the next renewal, replacement or read."""
+        return min(self.schedule.renew_at, self._fetch_at())
+
+    @property
+    def problem(self) -> str:
+        """Why the credential in use no longer works, or ``""``."""
+        now, earlier = time.monotonic(), self.superseded
+        cause = f"; {self.error}" if self.error else ""
+        if self.is_revoked:
+            return f"it is revoked, and has no replacement yet{cause}"
+        if now >= self.schedule.expires_at:
+            return f"it has expired, and has no replacement yet{cause}"
+        if earlier is not None and now >= earlier.ends_at:
+            state = "is revoked" if earlier.ends_at == -math.inf else "has expired"
+            return f"it {state}, and its replacement is not in use yet"
+        return ""
+
+    def _check_at(self) -> float:
+        is_needed = self._is_checkable and not self.is_revoked
+        return self._checks.next_at if is_needed else math.inf
+
+    def _plan_checks(self) -> None:
+        if self._is_checkable:
+            self._checks.plan(self._policy().interval_s, time.monotonic())
 
     def _fetch_at(self) -> float:
         return max(min(self.schedule.replace_at, self._orphaned_at), self._retry_at)
@@ -107,28 +154,29 @@ class Subscription:
     def saved(self) -> SavedSecret | None:
         """Return the secret as a ``SavedSecret`` for later reuse.
 
-        Return ``None`` if the secret is missing. Also return ``None`` if it is
-        refreshed by polling, because such a secret is cheap to read again.
+        Return ``None`` if the secret is missing or revoked. Also return ``None`` if it
+        is refreshed by polling, because such a secret is cheap to read again.
         """
-        if self.secret is None or self.is_polled:
+        if self.secret is None or self.is_polled or self.is_revoked:
             return None
         left = self.schedule.expires_at - time.monotonic()
         return SavedSecret(
             request=self.request,
             secret=self.secret,
-            received_at=self._received_at,
+            received_at=self.received_at,
             expires_at=None if left == math.inf else time.time() + left,
             owner=self.owner,
         )
 
     def set_interval(self, interval_s: float | None) -> None:
-        """Set the seconds between two reads of this secret, if it is polled."""
+        """Set the seconds between two reads or checks of this secret."""
         if interval_s != self.interval_s:
             self.interval_s = interval_s
             if interval_s and self.is_polled:
                 at = time.monotonic() + interval_s
                 self.schedule.replace_at = min(self.schedule.replace_at, at)
-                self._wake.set()
+            self._plan_checks()
+            self._wake.set()
 
     def reload(self, *, has_moved: bool, replaces: bool) -> None:
         """Reschedule this secret's next request to Vault after a configuration reload.
@@ -136,28 +184,48 @@ class Subscription:
         A pending retry no longer waits for its backoff. A secret that is read by
         polling is fetched again. If ``replaces`` is true, any secret is fetched again.
 
-        Any other lease is looked up, and replaced if Vault no longer knows it. It is
-        renewed instead if the last request failed or Vault's address ``has_moved``.
+        A lease or certificate is checked. A lease is also renewed if the last request
+        failed or Vault's address ``has_moved``.
         """
         self._retry_at, self._backoff = 0.0, self._context.backoff()
         is_read = self.is_polled and self.request.operation != "write"
-        if is_read or replaces:
+        if is_read or replaces or self.is_revoked:
             self.schedule.replace_at, self.is_loading = 0.0, True
         elif self.schedule.renew_at < math.inf and (has_moved or self.error):
             self.schedule.renew_at = 0.0
-        elif self.secret is not None and self.secret.is_leased:
-            self._verify_at, self.is_loading = 0.0, True
+        if self._is_checkable:
+            self._checks.requested_at, self.is_loading = 0.0, True
+        self._plan_checks()
         self._wake.set()
 
     def retry_now(self) -> None:
         """Repeat a failed request within a second, because an outage has ended."""
-        at = time.monotonic() + self._context.random.random()
+        at, checks = time.monotonic() + self._context.random.random(), self._checks
         self._retry_at = min(self._retry_at, at)
-        if self._verify_at < math.inf:
-            self._verify_at = min(self._verify_at, at)
+        if checks.requested_at < math.inf:
+            checks.requested_at = min(checks.requested_at, at)
         elif self.schedule.renew_at < math.inf and not self._retry_at:
             self.schedule.renew_at = min(self.schedule.renew_at, at)
         self._wake.set()
+
+    def probe_failed(self) -> None:
+        """Check early, because a revoked secret might have made the child unhealthy."""
+        if self._is_checkable:
+            self._checks.probe_failed(time.monotonic())
+            self._wake.set()
+
+    def token_revoked(self, fingerprint: str) -> None:
+        """Replace the lease if it was issued to this token, with which it has ended."""
+        if self.secret and self.secret.lease_id and self.owner == fingerprint:
+            self._condemn()
+
+    def _condemn(self) -> None:
+        if not self.is_revoked:
+            self._context.log("warn", f"secret {self.request}: revoked; replacing it")
+            self.is_revoked, self.doubt = True, ""
+            self._checks.unconfirmed_revocations += 1
+            self.schedule.renew_at, self.schedule.replace_at = math.inf, 0.0
+            self._wake.set()
 
     def token_changed(self, fingerprint: str) -> None:
         """Schedule a leased secret's replacement after the Vault token has changed.
@@ -176,8 +244,11 @@ class Subscription:
             self._retry_at = min(self._retry_at, time.monotonic() + 1)
         self._wake.set()
 
-    async def restore(self, saved: SavedSecret) -> None:
-        """Reuse a saved secret if it is still valid and not due for replacement."""
+    async def restore(self, saved: SavedSecret, *, replaces: bool = False) -> None:
+        """Reuse a saved secret, unless it is revoked or due for replacement.
+
+        With ``replaces``, it is used only if a request for a new one fails.
+        """
         now, unix_time, secret = time.monotonic(), time.time(), saved.secret
         random = self._context.random
         schedule = core.plan(
@@ -188,19 +259,32 @@ class Subscription:
             unix_time=saved.received_at,
             random=random,
         )
-        if secret.is_leased and saved.expires_at is not None:
-            try:
-                left = await self._api.time_left(secret)
-            except InvalidTokenError:
+        doubt: VaultError | None = None
+        if now < schedule.replace_at or schedule.renew_at < math.inf:
+            left = (
+                math.inf if saved.expires_at is None else saved.expires_at - unix_time
+            )
+            if secret.is_leased or certificate_path(self.request, secret):
+                try:
+                    confirmed = await self._api.time_left(self.request, secret)
+                    left = left if confirmed == math.inf else confirmed
+                except InvalidTokenError:
+                    return
+                except VaultError as error:
+                    doubt = error
+            if left <= 0:
                 return
-            except VaultError:
-                left = saved.expires_at - unix_time  # Vault cannot confirm it now.
-            if left is None:
-                return
-            if schedule.renew_at < math.inf:
+            if schedule.renew_at < math.inf and left < math.inf:
                 schedule = Schedule.renewable(schedule.ttl, left, now, random)
-        if now < schedule.replace_at:
-            self._accept(secret, schedule, saved.received_at, saved.owner)
+        if now >= schedule.replace_at:
+            return
+        self._accept(secret, schedule, saved.received_at, saved.owner)
+        if doubt is not None:
+            self.confirmed_at = saved.received_at
+            self._unconfirmed(doubt, is_requested=True)
+        if replaces:
+            schedule.replace_at = 0.0
+        else:
             self.is_loading = False
             self._notify(self, None)
 
@@ -215,15 +299,16 @@ class Subscription:
             if once and self.secret is not None and not self.is_loading:
                 await self._wake.wait()
                 continue
-            if now >= self._fetch_at():
+            if now >= self._check_at():
+                if not await self._check():
+                    continue
+            elif now >= self._fetch_at():
                 replaced = await self._fetch()
-                self.is_loading = False
-            elif now >= self._verify_at:
-                await self._verify()
+                self.is_loading &= self._check_at() == 0  # A reload has intervened.
             elif now >= self.schedule.renew_at:
                 await self._renew()
             else:
-                await wait_until(self.next_at, self._wake)
+                await wait_until(min(self.next_at, self._check_at()), self._wake)
                 continue
             self._notify(self, replaced)
 
@@ -235,6 +320,7 @@ class Subscription:
         reload.
         """
         delay, self.is_loading = self._failed(error), False
+        self.rejection = self.rejection if is_outage(error) else error
         self._wake.clear()
         self._notify(self, None)
         await wait_until(time.monotonic() + delay, self._wake)
@@ -247,8 +333,11 @@ class Subscription:
             secret, token = await self._api.fetch(self.request, has_existed=has_existed)
             if has_existed and not secret.request_id and secret.data != NO_KEYS:
                 raise not_from_vault(self.request.path, 200)
+            if self.is_revoked and self.secret and self.secret.same_value(secret):
+                raise NotReadyError("a cache has returned the revoked secret again")
         except VaultError as error:
             delay = self._failed(error)
+            self.rejection = self.rejection if is_outage(error) else error
             left = self.schedule.expires_at - time.monotonic()
             if isinstance(error, MissingSecretError):
                 delay = min(delay, self._policy().interval_s)
@@ -258,7 +347,9 @@ class Subscription:
                 ):
                     self.secret, self.schedule = None, Schedule(replace_at=0.0)
                     self.version += 1
-            elif left > 0:
+                    self._is_checkable = self.is_revoked = False
+                    self._checks.requested_at = math.inf
+            elif left > 0 and not self.is_revoked:
                 delay = min(delay, max(left / 4, core.DELAY_MIN_S))
             self._retry_at = time.monotonic() + delay
             return None
@@ -266,7 +357,7 @@ class Subscription:
             self._warnings = secret.warnings
             for warning in secret.warnings or ():
                 context.log("warn", f"secret {self.request}: {warning}")
-        replaced, unix_time = self.saved(), time.time()
+        replaced, unix_time, was_revoked = self.saved(), time.time(), self.is_revoked
         schedule = core.plan(
             self.request,
             secret,
@@ -276,44 +367,82 @@ class Subscription:
             random=context.random,
         )
         self._accept(secret, schedule, unix_time, token.fingerprint)
+        if was_revoked and self._is_checkable:
+            self.is_loading = False
+            self._notify(self, None)
+            # Two revocations in a row must not be taken for a second cluster.
+            with suppress(VaultError):
+                if await self._api.time_left(self.request, secret) > 0:
+                    self._checks.unconfirmed_revocations = 0
         return replaced
 
     def _accept(
         self, secret: Secret, schedule: Schedule, received_at: float, owner: str
     ) -> None:
         if self.secret is None or not core.is_unchanged(self.secret, secret):
+            if self.secret is not None and is_credential(self.request, self.secret):
+                self._supersede()
             self.secret = secret
             self.version += 1
-        self.schedule, self._received_at, self.owner = schedule, received_at, owner
-        self._orphaned_at = self._verify_at = math.inf
+        self.schedule, self.received_at, self.owner = schedule, received_at, owner
+        self._orphaned_at = self._checks.requested_at = math.inf
+        self._is_checkable = secret.is_leased or bool(
+            certificate_path(self.request, secret)
+        )
+        self.is_revoked, self.rejection = False, None
+        self._plan_checks()
         self._succeeded()
 
-    async def _verify(self) -> None:
-        """Replace the lease unless Vault confirms that it still exists."""
-        assert self.secret is not None
-        self._verify_at, has_ended = math.inf, False
-        try:
-            has_ended = await self._api.time_left(self.secret) is None
-        except VaultError as error:
-            if type(error) is not DeniedError or not error.status:
-                self._verify_at = time.monotonic() + self._failed(error)
-                self.is_loading = False
-                return
-            # The policy allows no lookup, so only a renewal can confirm the lease.
-            has_ended = not await self._can_renew(self.secret)
-        if has_ended:
-            self._context.log("warn", f"secret {self.request}: replacing its lease")
-            self.schedule.renew_at, self.schedule.replace_at = math.inf, 0.0
-            return
-        self.is_loading = False
-        if not self._retry_at:
-            self._succeeded()
+    def _supersede(self) -> None:
+        now = urgent_at = time.monotonic()
+        ends_at = -math.inf if self.is_revoked else self.schedule.expires_at
+        if self.is_loading and self._is_checkable and self._orphaned_at == math.inf:
+            # A reload has replaced it. It is valid, but it is no longer checked.
+            urgent_at += min(self._checks.interval_s, (ends_at - now) / 2)
+        old = self.superseded or Superseded(self.received_at, ends_at, urgent_at)
+        self.superseded = Superseded(
+            old.received_at, min(old.ends_at, ends_at), min(old.urgent_at, urgent_at)
+        )
 
-    async def _can_renew(self, secret: Secret) -> bool:
+    async def _check(self) -> bool:
+        """Ask whether the secret is revoked; return whether the tool must be told."""
+        assert self.secret is not None
+        now = time.monotonic()
+        is_requested = self._checks.requested_at < math.inf
+        self._checks.begin(now)
         try:
-            return await self._api.renew(secret) > 0
-        except VaultError:
-            return False
+            is_valid = await self._api.time_left(self.request, self.secret) > 0
+        except VaultError as error:
+            self._unconfirmed(error, is_requested=is_requested)
+        else:
+            if not is_valid:
+                self._condemn()
+                return False
+            self._checks.unconfirmed_revocations = 0
+            self.doubt, self.confirmed_at = "", time.time()
+            if is_requested and not self._retry_at:
+                self._succeeded()
+        if is_requested:
+            self.is_loading &= min(self._check_at(), self._fetch_at()) <= now
+        return is_requested
+
+    def _unconfirmed(self, error: VaultError, *, is_requested: bool) -> None:
+        context = self._context
+        if self.is_revoked:
+            return
+        self.doubt = str(error)
+        if is_requested and is_outage(error):
+            at = time.monotonic() + self._failed(error)
+            self._checks.requested_at = min(self._checks.requested_at, at)
+        elif (
+            type(error) is DeniedError and error.status and not context.is_lookup_denied
+        ):
+            context.is_lookup_denied = True
+            context.log(
+                "warn",
+                f"secret {self.request}: a revocation would not be noticed: {error}; "
+                "give the token Vault's default policy",
+            )
 
     async def _renew(self) -> None:
         secret, schedule, random = self.secret, self.schedule, self._context.random
@@ -323,17 +452,22 @@ class Subscription:
         except VaultError as error:
             delay = self._failed(error)
             is_rejected = bool(error.status) and error.status not in (429, 502, 503)
+            if self.is_revoked:
+                return
             if type(error) is DeniedError and error.status:
-                schedule.stop_renewing(random)  # The policy does not allow renewal.
+                schedule.renewal_denied(time.monotonic(), random)
             elif is_rejected and await self._has_ended(secret):
-                schedule.renew_at, schedule.replace_at = math.inf, 0.0
-            else:
+                self._condemn()
+            elif not self.is_revoked:
                 now = time.monotonic()
                 schedule.renewal_failed(delay, now, is_rejected=is_rejected)
             if time.monotonic() >= schedule.expires_at:
                 schedule.renew_at = math.inf
             return
+        if self.is_revoked:
+            return
         schedule.renewed(duration, time.monotonic(), random)
+        self.doubt, self.confirmed_at = "", time.time()
         self.renewals += 1
         self._context.log("debug", f"secret {self.request}: renewed for {duration}s")
         if not self._retry_at:
@@ -341,7 +475,7 @@ class Subscription:
 
     async def _has_ended(self, secret: Secret) -> bool:
         try:
-            return await self._api.time_left(secret) is None
+            return await self._api.time_left(self.request, secret) <= 0
         except VaultError:
             return False
 
@@ -349,6 +483,7 @@ class Subscription:
         if self.error is not None and type(self.error) is not MissingSecretError:
             self._context.log("info", f"secret {self.request}: available again")
         self.error, self._retry_at = None, 0.0
+        self.doubt, self.confirmed_at = "", time.time()
         self._backoff.reset()
 
     def _failed(self, error: VaultError) -> float:
@@ -365,5 +500,5 @@ class Subscription:
         is_lost = isinstance(error, DeniedError) and self._api.is_token_lost
         if is_lost and attempts and self.failures >= attempts:
             error = GaveUpError(f"gave up after {self.failures} attempts: {error}")
-        self.error = error
+        self.error, self.doubt = error, str(error)
         return max(delay, error.retry_after_s * context.random.uniform(1, 1.5))

@@ -61,6 +61,10 @@ class Token:
     """Whether Vault has reported that the token is unknown or expired."""
     is_refused: bool = False
     """Whether even ``lookup-self`` was denied, and no request has succeeded since."""
+    is_revoked: bool = False
+    """Whether that denial said ``invalid token``, so that its leases have ended."""
+    num_uses: int = 0
+    """The requests that it was last known to have left, or 0 without a limit."""
     can_look_up: bool = False
     """Whether its policies are known to allow ``lookup-self``."""
     needs_lookup: bool = False
@@ -79,17 +83,29 @@ class Token:
         """
         return digest(self.value)
 
+    @property
+    def has_ended(self) -> bool:
+        """Whether it is revoked, or is refused and no login can tell the cause."""
+        has_lost_lookup = self.is_refused and self.can_look_up
+        return self.is_revoked or (has_lost_lookup and not self.credential.logs_in)
+
+    def accepted(self) -> None:
+        """Record that a request with the token has succeeded."""
+        self.is_refused = self.is_revoked = False
+
 
 class TokenKeeper:
     """Obtains the tool's Vault token, and renews or replaces it before it expires."""
 
-    def __init__(self, context: Context, on_change: Callable[[Token], None]) -> None:
-        """Create the token keeper, which has no Vault token yet.
-
-        ``on_change`` is called with each new token.
-        """
+    def __init__(
+        self,
+        context: Context,
+        on_change: Callable[[Token], None],
+        on_revoked: Callable[[Token], None],
+    ) -> None:
+        """``on_change`` gets each new token, and ``on_revoked`` each one that ends."""
         self._context = context
-        self._on_change = on_change
+        self._on_change, self._on_revoked = on_change, on_revoked
         self.token: Token | None = None
         self.saved: SavedToken | None = None
         """The token that a login or an unwrapping returned, to store in the state
@@ -118,6 +134,25 @@ class TokenKeeper:
             return False
         return token.is_refused and not token.credential.logs_in
 
+    @property
+    def problem(self) -> str:
+        """Why the token is invalid and has no replacement, or ``""``."""
+        token = self.token
+        if token is None or not token.is_revoked:
+            return ""
+        if token.credential.logs_in:
+            failure = self._failure
+            return f"the Vault token is invalid: {failure}" if failure else ""
+        return str(invalid_token(token))
+
+    def revoked(self, token: Token) -> None:
+        """Record that Vault has responded with ``invalid token``."""
+        if not token.value or token.is_revoked:
+            return  # A Vault proxy replaces its own token.
+        token.is_invalid = token.is_refused = token.is_revoked = True
+        self._wake.set()
+        self._on_revoked(token)
+
     def reload(self) -> None:
         """Read the configured credential again, and check the token."""
         self._is_stale, self._next_check_at, self._candidate = True, 0.0, None
@@ -138,11 +173,13 @@ class TokenKeeper:
         and a token without the ``default`` policy cannot even look itself up. In doubt,
         the result is a candidate that takes effect only through ``confirm``.
         """
-        if not isinstance(error, InvalidTokenError):
-            if error.status != 403 or not token.value:
-                raise error
+        if isinstance(error, InvalidTokenError):
+            self.revoked(token)
+        elif error.status != 403 or not token.value:
+            raise error
+        else:
             await self._check(token)
-            if token is self.token and not (token.is_refused and token.can_look_up):
+            if token is self.token and not token.has_ended:
                 if self._candidate is None:
                     raise error
                 return self._candidate
@@ -159,21 +196,33 @@ class TokenKeeper:
             self._next_check_at = time.monotonic() + self._denials.next_delay()
             self._candidate = None
             with contextlib.suppress(VaultError):  # The caller reports the denial.
-                is_refused = await self._is_refused(token)
-                if is_refused and token.credential.logs_in and not token.can_look_up:
-                    self._candidate = await self._log_in(token.credential)
-                    if not await self._is_refused(self._candidate):
-                        self.confirm(self._candidate)
+                await self._has_ended(token)
+
+    async def _has_ended(self, token: Token, *, may_log_in: bool = True) -> bool:
+        """Look up a token, and return whether only another credential can help.
+
+        A mere denial can also come from a changed policy. The token and its leases are
+        therefore replaced only if Vault accepts the token of a new login.
+        """
+        is_in_doubt = await self._is_refused(token) and not token.is_revoked
+        if is_in_doubt and token.credential.logs_in and may_log_in:
+            self._candidate = candidate = await self._log_in(token.credential)
+            if not await self._is_refused(candidate):
+                self.confirm(candidate)
+        return token.has_ended
 
     async def _is_refused(self, token: Token) -> bool:
         try:
             await self._context.connection.request(
                 "GET", "auth/token/lookup-self", token=token.value, is_urgent=True
             )
+        except InvalidTokenError:
+            self.revoked(token)
         except DeniedError as error:
             token.is_refused = error.status == 403
         else:
-            token.is_refused, token.can_look_up = False, True
+            token.accepted()
+            token.can_look_up = True
         return token.is_refused
 
     def confirm(self, token: Token) -> None:
@@ -295,7 +344,7 @@ class TokenKeeper:
                 )
         auth = await self._exchange(source, fields)
         self._login_digest = used
-        token = Token(auth.client_token, credential)
+        token = Token(auth.client_token, credential, num_uses=auth.num_uses)
         token.can_look_up = "default" in (auth.policies or ())
         self._plan(token, auth.lease_duration, auth.lease_duration, auth.renewable)
         return token
@@ -421,9 +470,9 @@ class TokenKeeper:
             await self._call(token, "lookup")
             token.needs_lookup = False
         elif token.needs_lookup:
-            is_refused = await self._is_refused(token)
+            has_ended = await self._has_ended(token, may_log_in=token.can_look_up)
             token.needs_lookup = False
-            if is_refused and token.can_look_up:
+            if has_ended:
                 token.is_invalid = True
                 raise invalid_token(token)
         elif now >= token.schedule.replace_at and logs_in:
@@ -449,28 +498,31 @@ class TokenKeeper:
                 is_urgent=True,
             )
         except InvalidTokenError:
-            token.is_invalid = token.is_refused = True
+            self.revoked(token)
+            token.is_invalid = True
             raise invalid_token(token) from None
         except VaultError as error:
             if error.retryable or not error.status:
                 raise
-            if token.can_look_up and await self._is_refused(token):
+            if token.can_look_up and await self._has_ended(token):
                 token.is_invalid = True
                 raise invalid_token(token) from None
+            if token is not self.token:
+                return
             # The policy or the token type does not allow it; reads can still work.
             context.log("warn", f"cannot {action} the Vault token: {error}")
             token.is_inspected = True
             if action == "renew":
-                token.schedule.stop_renewing(context.random)
+                token.schedule.renewal_denied(time.monotonic(), context.random)
             else:
                 token.schedule = Schedule()
             return
         if response is NO_CONTENT:
             raise not_from_vault("auth/token/renew-self", 204)
-        token.is_refused = False
+        token.accepted()
         if action == "lookup":
-            token.can_look_up = True
             fields = response.fields()
+            token.can_look_up, token.num_uses = True, fields.get("num_uses", 0)
             left = fields.get("ttl")
             left = left if isinstance(left, int) else 0
             if fields.get("expire_time"):

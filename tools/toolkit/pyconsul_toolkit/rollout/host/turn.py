@@ -34,7 +34,7 @@ class Purpose(Enum):
     ROLLBACK = auto()  # Leave a change that has done no harm on this host.
     FAILURE_ROLLBACK = auto()  # Leave a change that has made this host unhealthy.
     ATTEMPT_ROLLBACK = auto()  # Leave an attempt or a recheck.
-    REFRESH = auto()  # Apply a credential or service membership.
+    REFRESH = auto()  # Apply a credential, service membership or a reload.
 
 
 _ATTEMPTS = Purpose.ATTEMPT, Purpose.FIRST_ATTEMPT, Purpose.RECHECK
@@ -50,6 +50,14 @@ class Phase(Enum):
     PASSED = auto()  # It has been, and only waits for the verdict or for a slot.
     REFRESHING = auto()  # The tool applies a refresh after the turn has passed.
     FAILED = auto()  # The tool or its child has reported an error.
+
+
+class Refresh(Enum):
+    """Why a host needs a slot without a change, which decides what it waits for."""
+
+    DATA = auto()  # A credential or service membership has changed.
+    DRAIN = auto()  # The same, and the host leaves the rotation for it.
+    RELOAD = auto()  # A reload restarts the child, which still works.
 
 
 Event = Literal["begin", "applied", "stable", "error"]
