@@ -274,6 +274,7 @@ VALID = {
     "exec -wait=500ms -node= true": [],
     "maint -enable -service=": ["agent/checks"],
     # The empty string is a value.
+    "acl policy update -name=shop -description=": ["acl/policies"],
     "acl policy update -name=shop -valid-datacenter=": ["acl/policies"],
     "acl set-agent-token dns ''": [],
     "kv delete -recurse ''": ["kv/?recurse"],

@@ -253,9 +253,7 @@ def test_only_a_certificate_that_agents_accept_is_saved(
     run, tmp_path, monkeypatch, extensions, rejected
 ):
     monkeypatch.chdir(tmp_path)
-    command = (
-        "req -x509 -newkey ed25519 -nodes -subj /CN=CA"
-    )
+    command = "req -x509 -newkey ed25519 -nodes -subj /CN=CA"
     added = [word for one in extensions.split() for word in ("-addext", one)]
     openssl(tmp_path, f"{command} -config {os.devnull} -keyout key -out ca", *added)
     for kind in ("server", "client", "cli"):

@@ -6,7 +6,7 @@ from typing import cast
 
 from pyconsul.cli.agent_client import AgentClient, Record
 from pyconsul.cli.errors import BadFlagError, CommandError
-from pyconsul.cli.output import line, warn
+from pyconsul.cli.output import line
 from pyconsul_client.commandline import BOOL, Flag, Flags
 
 from .common import (
@@ -153,14 +153,12 @@ def _update(flags: Flags) -> int:
     policy: Record = {
         "ID": policy_id,
         "Name": flags.text("name") or current.get("Name", ""),
-        "Description": flags.text("description") or current.get("Description", ""),
+        "Description": flags.text("description")
+        if "description" in flags.given
+        else current.get("Description", ""),
         "Datacenters": flags.many("valid-datacenter") or current.get("Datacenters"),
         "Rules": given or current.get("Rules", ""),
     }
-    if "description" in flags.given and policy["Description"] != flags.text(
-        "description"
-    ):
-        warn("An empty -description has no effect without -no-merge.")
     return show(flags, POLICY.write(client, policy, policy_id), pretty)
 
 
