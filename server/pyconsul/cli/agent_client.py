@@ -163,21 +163,7 @@ class AgentClient:
 
     def optional_records(self, path: str, query: Mapping[str, str]) -> list[Record]:
         """GET a list that only adds detail, and give up quickly and silently."""
-        with suppress(CommandError):
-            if (response := self.optional_get(path, query)).status == 200:
-                return response.records()
-        return []
-
-    def optional_record(self, path: str) -> Record | None:
-        """GET an object that only adds detail; return ``None`` after any failure."""
-        with suppress(CommandError):
-            if (response := self.optional_get(path, {})).status == 200:
-                return response.record()
-        return None
-
-    def optional_get(self, path: str, query: Mapping[str, str]) -> AgentResponse:
-        """GET with a short timeout; the status is 0 if there is no response."""
-        try:
+        with suppress(CommandError, TransportError, OptionsError):
             status, _, body = request(
                 "GET",
                 self._target(path, query),
@@ -185,9 +171,9 @@ class AgentClient:
                 timeout=_OPTIONAL_S,
                 pool=self._pool,
             )
-        except TransportError, OptionsError:
-            status, body = 0, b""
-        return AgentResponse(status, body, "")
+            if status == 200:
+                return AgentResponse(status, body, "").records()
+        return []
 
     def put(
         self,

@@ -167,7 +167,8 @@ def test_the_anonymous_token_by_its_short_name(agent: Agent) -> None:
 
     assert "taken" in consul("update", "-id=anonymous", "-policy-name=taken")
     assert "for a while" in consul("clone", "-id=anonymous", "-description=for a while")
-    assert "taken" not in consul("update", "-id=anonymous")
+    agent.request("PUT", "/v1/acl/token/00000000-0000-0000-0000-000000000002", {})
+    assert "taken" not in consul("read", "-id=anonymous")
 
 
 def test_another_token_in_the_file_is_taken_at_once(

@@ -251,7 +251,7 @@ def test_a_missing_record_is_named(agent):
         path = f"acl/{what.replace(' ', '-')}/{UNKNOWN}"
         text = f"Requested {what} does not exist: ACL not found"
         assert failure(agent, "GET", path) == (404, text)
-        assert agent.request("DELETE", f"/v1/{path}") is True
+        assert failure(agent, "DELETE", path) == (404, f"Cannot find {what} to delete")
     missing = (403, "token does not exist: ACL not found")
     assert failure(agent, "GET", f"acl/token/{UNKNOWN}") == missing
     assert failure(agent, "GET", "acl/token/self", token=UNKNOWN) == missing
