@@ -63,8 +63,8 @@ def can_isolate():
     return subprocess.run(probe, capture_output=True).returncode == 0
 
 
-def keys(node):
-    pools = node.request("GET", "/v1/operator/keyring")
+def keys(node, without=""):
+    pools = node.request("GET", f"/v1/operator/keyring?without={without}")
     return {(one["Datacenter"], one["WAN"]): sorted(one["Keys"]) for one in pools}
 
 
@@ -135,7 +135,7 @@ def follow_the_guide(site):
     nft(CUT_TOKYO)
     with pytest.raises(ApiError, match=r"tokyo \(LAN\) error: .* was not removed"):
         client.request("DELETE", "/v1/operator/keyring", spare)
-    assert spare["Key"] in keys(hub)["london", False]
+    assert spare["Key"] in keys(hub, without="tokyo")["london", False]
     nft("delete table ip cut")
     until(lambda: [client.request("DELETE", "/v1/operator/keyring", spare)])
     assert keys(tokyo) == everywhere
