@@ -131,6 +131,9 @@ def test_a_hub_and_two_spokes(world: dict[str, Cluster]) -> None:
         "/v1/operator/area",
         lambda got: {one["PeerDatacenter"] for one in got} == {"east", "west"},
     )
+    # The deletion erased the members, and a restored RetryJoin is not dialed.
+    [joined] = hub[1].put(f"/v1/operator/area/{to_east}/join", [east.address])
+    assert joined["Joined"]
     datacenters(east, "east", "hub")
     assert west.request("DELETE", f"/v1/operator/area/{to_hub}")[0] == 200
     datacenters(hub[0], "east", "hub")
