@@ -629,7 +629,7 @@ SCENES: dict[str, tuple[Step, ...]] = {
                 "{",
                 '\t"Provider": "consul",',
                 '\t"Config": {',
-                '\t\t"LeafCertTLT": "72h"',
+                '\t\t"LeafCertTTL": "72h"',
                 "\t},",
                 '\t"State": null,',
                 '\t"ForceWithoutCrossSigning": true,',

@@ -171,7 +171,13 @@ CHANGING = {
     "keyring": Use(
         "-install={other_key}",
         succeeds=False,
-        slips=("-use={other_key}", "-remove={other_key}", "-remove={key}", "-remove="),
+        slips=(
+            "-use={other_key}",
+            "-remove={other_key}",
+            "-remove={other_key} -without=far",
+            "-remove={key}",
+            "-remove=",
+        ),
     ),
     "kv delete": Use("<shop/a>", is_local=True, slips=("-recurse ''",)),
     "kv history": Use("-purge <shop/a>", is_local=True),
@@ -309,7 +315,7 @@ VALID = {
     "config delete -kind=service-defaults -name=missing": [],
     "intention delete missing db": [],
     "intention delete web missing": [],
-    "keyring -remove={other_key}": [],
+    "keyring -remove={other_key} -without=far": [],
     "kv delete missing": [],
     "kv delete -http-addr={n2} shop/a": [],
     "kv delete -datacenter=dc2 shop/a": [],
