@@ -294,6 +294,10 @@ class HttpApp:
             request.headers, self.options.response_headers, request.remote
         ):
             return text_response(403, DNS_REBINDING_MESSAGE)
+        if "partition" in request.query or b"x-consul-partition" in request.headers:
+            refusal = _check_partition(request)
+            if refusal is not None:
+                return refusal
         handler = route.handlers.get(request.method) or route.other
         if handler is None:
             return other_method(request, route.allow)
@@ -383,6 +387,19 @@ this agent does not serve the web UI at /ui/.
 3. Open http://NAME.localhost:8500/ui/, with one NAME for each cluster.
    With ACLs, click "Log in" and enter a token.
    pyconsul secure-init writes one to keep/management.token."""
+
+
+def _check_partition(request: Request) -> Response | None:
+    """Reject an API request for another partition, which would use the default one."""
+    given = {
+        'query parameter: "partition"': request.query.get("partition"),
+        'header: "X-Consul-Partition"': request.header(b"x-consul-partition"),
+    }
+    for source, name in given.items():
+        if name not in ("", "default") and request.path.startswith("/v1/"):
+            reason = "Partitions are a Consul Enterprise feature"
+            return text_response(400, f"Invalid {source} - {reason}")
+    return None
 
 
 def _unknown_path(path: str) -> Response:

@@ -67,18 +67,14 @@ ResponseBuilder = Callable[[Request, Reply, bytes], HandlerResult]
 
 
 _log = logging.getLogger("http")
-_PARTITION_HEADER = b"x-consul-partition"
 _SCOPES = (
     ("peer", "Only catalog and health reads can select a cluster peer"),
     ("sameness-group", "Only health reads of a service can select a sameness group"),
 )
-_NO_PARTITIONS = "Partitions are a Consul Enterprise feature"
 _READ_PARAMETERS = frozenset(
-    ("dc", "ns", "partition", "index", "wait", "filter", *dict(_SCOPES))
+    ("dc", "ns", "index", "wait", "filter", *dict(_SCOPES))
 ) | {"stale", "max_stale", "consistent", "leader", "cached"}
-_OPTION_HEADERS = frozenset(
-    (_PARTITION_HEADER, b"x-consul-namespace", b"cache-control")
-)
+_OPTION_HEADERS = frozenset((b"x-consul-namespace", b"cache-control"))
 
 
 def _has_options(request: Request) -> bool:
@@ -93,19 +89,11 @@ def _has_options(request: Request) -> bool:
 
 
 def check_edition(request: Request) -> None:
-    """Reject a request for a namespace, or for a partition other than ``default``.
+    """Reject a request that specifies a namespace, which is an Enterprise feature.
 
     This function also logs a warning if a write or a KV read specifies a peer or a
     sameness group. As in Consul, such a request uses local data.
     """
-    if request.query and request.query.get("partition") not in ("", "default"):
-        raise BadRequestError(
-            f'Invalid query parameter: "partition" - {_NO_PARTITIONS}'
-        )
-    if request.headers.get(_PARTITION_HEADER, b"") not in (b"", b"default"):
-        raise BadRequestError(
-            f'Invalid header: "X-Consul-Partition" - {_NO_PARTITIONS}'
-        )
     if (
         request.query
         and _ignores_scope(request)
