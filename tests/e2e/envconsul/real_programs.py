@@ -358,11 +358,18 @@ class Celery(Server):
     def submit(self):
         from celery import Celery
 
+        # The worker crashes if it finds a message that is still being written.
+        (outbox := self.folder / "outbox").mkdir(exist_ok=True)
+        options = self.settings["broker_transport_options"]
+        options = options | {"data_folder_out": str(outbox)}
+        settings = self.settings | {"broker_transport_options": options}
         with (
             socket.create_server(("127.0.0.1", 0)) as results,
-            Celery(set_as_current=False, changes=dict(self.settings)) as app,
+            Celery(set_as_current=False, changes=settings) as app,
         ):
             app.send_task("work", [results.getsockname()[1]])
+            for message in outbox.iterdir():
+                message.rename(self.folder / "queue" / message.name)
             results.settimeout(60)
             return results.accept()[0]
 
