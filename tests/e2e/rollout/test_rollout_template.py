@@ -239,3 +239,23 @@ def test_a_rejected_reload_fails_the_change(
         assert done.returncode == status, done
     state, _ = until_statuses(agent, "failed")
     assert state["Reason"] == f"{name} has rejected the reload"
+
+
+def test_the_restarts_after_an_edit_and_a_reload_take_turns(agent, start, tmp_path):
+    def starts():
+        return (tmp_path / "starts").read_text().splitlines()
+
+    child = {"command": 'echo "$(cat out) $(date +%s)" >> ../starts; exec sleep 120'}
+    tools = []
+    for name in "ab":
+        block = {"lock": PREFIX, "host": name, "healthy": {"stable": "3s"}}
+        tools.append(start(name, rollout=block, exec=child))
+    until_statuses(agent, "current", "current")
+    until("both children", lambda: len(starts()) == 2)
+    for tool in tools:
+        config = tool.folder / "c.json"
+        config.write_text(config.read_text().replace("{{ end }}", "{{ end }}-edited"))
+        tool.send(signal.SIGHUP)
+    until("both restarts", lambda: len(starts()) == 4)
+    first, second = (int(line.removeprefix("one-edited ")) for line in starts()[2:])
+    assert second - first >= 2
