@@ -27,6 +27,8 @@ SLOW_S = 0.2
 """The delay of each peer, without which a timeout of zero can be met."""
 DISABLING = {"client_addr", "domain", "limits.kv_max_value_size"}
 """These zeroes turn off what the test requests, as they do in Consul."""
+POLICIES = {f"acl{dot}{name}_policy" for dot in "._" for name in ("default", "down")}
+"""An empty ACL policy stops the agent, because it could leave the agent open."""
 
 
 @pytest.fixture
@@ -98,7 +100,8 @@ def lookup(agent, name):
 
 @pytest.mark.parametrize("features", [plain, secured])
 def test_agents_serve_with_all_zeroes(agents, tmp_path, recursor, features):
-    kept = {path: ZEROES[path] for path in ZEROES.keys() - REJECTED - DISABLING}
+    omitted = REJECTED | DISABLING | POLICIES
+    kept = {path: ZEROES[path] for path in ZEROES.keys() - omitted}
     zeroes, settings = tmp_path / "zeroes.json", features(tmp_path)
     zeroes.write_text(json.dumps(nested(kept)))
     https = {}
