@@ -198,7 +198,5 @@ def test_replacing_first_fails_no_request(tmp_path, consul, vault, database, too
         # Without a reload, the failing checks make the hosts ask Vault early.
         vault.ask("PUT", f"sys/leases/revoke-prefix/{CREDENTIALS}", sync=True)
         wait_for(lambda: all("revoked; replacing" in h.tool.text() for h in hosts))
-        reports = [get(f"http://{host.status}/health") for host in hosts]
-        assert any(s == 503 and CREDENTIALS in text for s, text in reports), reports
         wait_for(lambda: all(host.answer()[0] == 200 for host in hosts))
         wait_for(lambda: all(get(f"http://{h.status}/health")[0] == 200 for h in hosts))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import json
 import os
+import signal
 import subprocess
 import sys
 from contextlib import ExitStack
@@ -172,3 +173,58 @@ def test_wait_accepts_a_host_that_pins_an_earlier_version_of_a_secret(
         latest.said("start second")
         words = BIN / "pyconsul", "rollout", "wait", "-timeout=60s", prefix
         assert subprocess.run(words, env=os.environ | environ).returncode == 0
+
+
+@pytest.mark.parametrize("tool", ["envconsul", "pyconsul-template"])
+def test_wait_does_not_succeed_while_a_reload_cannot_read_the_secret(
+    tmp_path, consul, vault, configure, tool
+):
+    path, prefix = f"kv1/sealed-{tool}", f"rollouts/sealed-{tool}"
+    vault.ask("PUT", path, password="first")
+    top = {
+        "rollout": {"lock": prefix, "healthy": {"stable": "0s"}},
+        "exec": {"command": CHILD},
+    }
+    if tool == "envconsul":
+        top["secret"] = {"path": path, "no_prefix": True}
+    else:
+        text = f'{{{{ (secret "{path}").Data.password }}}}'
+        top["env_template"] = {"password": {"contents": text}}
+    environ = {"CONSUL_HTTP_ADDR": consul.url, "CONSUL_HTTP_TOKEN": consul.token}
+
+    def wait(timeout):
+        words = BIN / "pyconsul", "rollout", "wait", f"-timeout={timeout}", prefix
+        return subprocess.run(words, env=os.environ | environ).returncode
+
+    with ExitStack() as stack:
+        process = Process(tmp_path, (BIN / tool, configure(top=top)), environ)
+        stack.callback(process.end)
+        until("the first release", lambda: wait("60s") == 0)
+        vault.ask("PUT", path, password="second")
+        with ExitStack() as outage:
+            vault.ask("PUT", "sys/seal")
+            outage.callback(vault.unseal)
+            process.send(signal.SIGHUP)
+            process.said("Vault is sealed")
+            assert wait("3s") == 3
+        assert wait("60s") == 0
+        process.said("start second")
+
+
+def test_a_reload_does_not_write_a_deleted_certificate_again(
+    tmp_path, consul, configure
+):
+    text = '{{ (pkiCert "pki/issue/web" "common_name=shop.test" "ttl=1h").Cert }}'
+    block = {"contents": text, "destination": "out", "command": "cksum out >> runs"}
+    top = {"rollout": {"lock": "rollouts/deleted"}, "template": [block]}
+    environ = {"CONSUL_HTTP_ADDR": consul.url, "CONSUL_HTTP_TOKEN": consul.token}
+    argv = BIN / "pyconsul-template", configure(top=top)
+    process, runs = Process(tmp_path, argv, environ), tmp_path / "runs"
+    try:
+        until("the first command", runs.read_text)
+        (tmp_path / "out").unlink()
+        process.send(signal.SIGHUP)
+        until("the second command", lambda: runs.read_text().count("\n") > 1)
+        assert len({*runs.read_text().splitlines()[:2]}) == 2
+    finally:
+        process.end()

@@ -46,6 +46,7 @@ from pyconsul_toolkit.rollout.shared.groups import SOURCES_BYTES_MAX
 from pyconsul_toolkit.supervisor import Supervisor
 from pyconsul_toolkit.supervisor_rules import ChildRules
 from pyconsul_toolkit.vault.records import Secret
+from pyconsul_toolkit.vault.revocation import Urgency
 from rollouts.store import PREFIX, Transport
 
 APP, EXTRA = "prefix:app/", "key:extra"
@@ -126,8 +127,7 @@ class Process:
     """One run of a tool on a ``Host``."""
 
     adapter = child = None
-    is_urgent = True
-    """Whether a credential must not wait for as long as a reload's restart."""
+    urgency, is_reloading = Urgency.NONE, False
 
     def __init__(self, host):
         self.host, self.fleet = host, host.fleet
@@ -207,7 +207,7 @@ class Process:
             self.fleet.after(0.002, self.host.read_data)
         return secret
 
-    def probe_failed(self):
+    def probed(self, *, is_healthy):
         pass
 
     async def aclose(self):

@@ -35,7 +35,8 @@ def test_a_timer_that_expires_during_a_step_is_not_lost():
             else:
                 accepted.set()
 
-        rollout = Rollout(block, host, tool, link, None, Random(), perform, None)
+        callbacks = perform, None, lambda *_: None
+        rollout = Rollout(block, host, tool, link, None, Random(), *callbacks)
         # Each reading is later than the random delay before a claim.
         rollout._now = itertools.count(0, 0.02).__next__
         # A session's requests would wake the driver, and hide a lost timer.

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import pytest
 from rollouts.fleet import MAX_DELAY, Fleet, runners
-from rollouts.tools import VERSIONED, EnvconsulProcess
+from rollouts.tools import ROTATED, VERSIONED, EnvconsulProcess, TemplateProcess
 
 from pyconsul_toolkit.rollout.rules import Rules, Step
+from pyconsul_toolkit.vault.revocation import Urgency
 
 RULES = Rules(limit=1, timeout_s=60, stable_s=3, steps=(Step(1, bake_s=600),))
 
@@ -16,8 +17,6 @@ def serving_fleet(size, seed=0):
     tools, secrets = [EnvconsulProcess], [VERSIONED]
     fleet = Fleet(size, RULES, seed, tools=tools, secrets=secrets, **settings)
     fleet.run(10)
-    for host in fleet.hosts:
-        host.process.is_urgent = False
     return fleet
 
 
@@ -82,7 +81,8 @@ def test_a_healthy_host_waits_longer_than_max_delay():
 def test_max_delay_applies_if_the_old_child_does_not_work(cause):
     fleet = serving_fleet(2)
     host = blocked_host(fleet)
-    host.is_sick, host.process.is_urgent = cause == "unhealthy", cause == "revoked"
+    host.is_sick = cause == "unhealthy"
+    host.process.urgency = Urgency.ENDED if cause == "revoked" else Urgency.NONE
     fleet.run(15 * (cause == "unhealthy"))
     assert reload(fleet, [host])[0] < MAX_DELAY + 7
 
@@ -96,3 +96,21 @@ def test_two_reloads_during_the_wait_cause_one_restart():
     fleet.hosts[1].reload()
     fleet.run(200)
     assert [host.restarts - 1 for host in fleet.hosts] == before
+
+
+@pytest.mark.parametrize("tool", [EnvconsulProcess, TemplateProcess])
+@pytest.mark.parametrize("value", ["good 1", "bad 1"])
+def test_a_revocation_spreads_no_unreleased_change(tool, value):
+    fleet = Fleet(3, RULES, tools=[tool], secrets=[ROTATED], registers=True)
+    fleet.put(value)
+    fleet.run(120)
+    canaries = runners(fleet, value)
+    fleet.broken.add("0")
+    for host in fleet.hosts:
+        host.process.urgency = Urgency.ENDED
+    fleet.put_secret(ROTATED, "1")
+    assert fleet.run(8, lambda: all(host.runs_any({"1"}) for host in fleet.hosts))
+    fleet.run(60)
+    assert all(host.is_in_rotation for host in fleet.hosts)
+    assert runners(fleet, value) == canaries
+    assert len({host for _, host, _ in fleet.tried + fleet.attempts}) == 1

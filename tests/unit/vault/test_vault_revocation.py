@@ -18,7 +18,7 @@ from vault_world import (
 )
 
 from pyconsul_toolkit.vault.records import Secret, parse_request
-from pyconsul_toolkit.vault.revocation import certificate_path
+from pyconsul_toolkit.vault.revocation import Urgency, certificate_path
 
 SLACK_S = APPLY_S + 3
 BACKOFF_S = 60
@@ -174,15 +174,19 @@ def test_a_lease_that_expires_in_an_outage_fails_the_health(world):
 
 
 def test_failing_probes_cause_early_checks_with_backoff(world):
+    def probe(**result):
+        host.call(lambda: host.manager.probed(**result))
+
     host = world.add(Envconsul)
     world.vault.checks.clear()
     for _ in range(3600):
-        host.call(host.manager.probe_failed)
+        probe(is_healthy=False)
         world.run(1)
     assert (world.vault.checks.total(), len(host.history)) == (12 + 9, 1)
-    world.run(61)
+    world.run(5)
+    probe(is_healthy=True)
     world.vault.revoke(host.values[LEASE])
-    host.call(host.manager.probe_failed)
+    probe(is_healthy=False)
     world.run(SLACK_S)
     assert len(host.history) == 2
 
@@ -216,11 +220,17 @@ def test_only_a_valid_secret_can_wait_for_the_restart_of_a_reload(world, is_revo
     host.manager.is_in_use = lambda _: False
     if is_revoked:
         world.vault.revoke(host.values[LEASE])
+    else:
+        world.vault.outage = "sealed"
     host.reload(replace_on_reload=True)
-    world.run(299)
-    assert host.manager.is_urgent == bool(host.problem()) == is_revoked
-    world.run(2)
-    assert host.manager.is_urgent
+    world.run(5)
+    assert host.manager.is_reloading != is_revoked
+    world.vault.outage = ""
+    world.run(280)
+    assert (bool(host.problem()), host.manager.is_reloading) == (is_revoked, False)
+    assert host.manager.urgency is (Urgency.ENDED if is_revoked else Urgency.REQUESTED)
+    world.run(40)
+    assert host.manager.urgency >= Urgency.DUE
 
 
 @pytest.mark.parametrize(

@@ -11,11 +11,13 @@ from pyconsul_toolkit.agent_link import AgentLink
 from pyconsul_toolkit.rollout.adapter import Adapter, Plan
 from pyconsul_toolkit.rollout.restart_cache import default_path
 from pyconsul_toolkit.rollout.tool import Progress
+from pyconsul_toolkit.vault.revocation import Urgency
 from pyconsul_toolkit.workload_settings import RolloutBlock
 
 if TYPE_CHECKING:
     from pyconsul_toolkit.rollout.shared.stamps import Candidate
     from pyconsul_toolkit.supervisor import Supervisor
+    from pyconsul_toolkit.vault.manager import SecretManager
     from pyconsul_toolkit.vault.records import Secret
 
     from .config import Config
@@ -55,6 +57,11 @@ class Coordinator:
         return self._held
 
     @property
+    def secrets(self) -> SecretManager | None:
+        """The Vault client, if there is one."""
+        return self._state.secrets and self._state.secrets.manager
+
+    @property
     def outage(self) -> str:
         """Why the variables are the cached ones, or ``""``."""
         is_offline = self.held.has_inputs and self._state.is_offline
@@ -72,16 +79,12 @@ class Coordinator:
 
     def pending_lease(self) -> float | None:
         """Return the shortest lease, if the child lacks variables that it may have."""
-        store = self._state.secrets
-        is_outdated = self._child.is_started and self._state.is_child_outdated
-        # A reload's restart also applies the replacement of a revoked credential.
-        is_urgent = self.adapter.children.defers() and store and store.manager.is_urgent
-        return self.held.lease_s if is_outdated or is_urgent else None
-
-    def probe_failed(self) -> None:
-        """Ask Vault early whether a secret is revoked."""
-        if (store := self._state.secrets) is not None:
-            store.manager.probe_failed()
+        state, secrets = self._state, self.secrets
+        if not (self._child.is_started and state.is_child_outdated):
+            return None
+        is_requested = secrets and secrets.urgency is Urgency.REQUESTED
+        can_wait = is_requested and state.config.rollout and state.lacks_only_secrets
+        return math.inf if can_wait else self.held.lease_s
 
     def problem_of(self, candidate: Candidate[Held]) -> str:
         """Return an error if a variable of the candidate is missing or invalid."""
@@ -120,11 +123,9 @@ class Coordinator:
 
     async def read_secret(self, source: str, version: int = 0) -> Secret | None:
         """Read a static secret from Vault again; raises VaultError or LookupError."""
-        if (store := self._state.secrets) is None:
+        if (secrets := self.secrets) is None:
             raise LookupError(source)
-        return await store.manager.reread(
-            self.held.requests[source].at_version(version)
-        )
+        return await secrets.reread(self.held.requests[source].at_version(version))
 
 
 def _plan(state: State) -> Plan:

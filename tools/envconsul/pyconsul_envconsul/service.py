@@ -301,7 +301,7 @@ class Service:
         is_watching = self._awaits_data or not state.config.once
         if secrets is None or not is_watching:
             return
-        if self._awaits_consul and not self._reloads_without_consul(secrets):
+        if self._awaits_consul and not (store and self._reloads_without_consul()):
             return
         if not state.merge(secrets, is_running=True):
             return
@@ -314,13 +314,12 @@ class Service:
             state.counts["changes"] += 1
             state.write_cache()
 
-    def _reloads_without_consul(self, secrets: Results) -> bool:
-        """Let a reload use the last results if a failing watch would hold it up.
+    def _reloads_without_consul(self) -> bool:
+        """Let a reload use the last results if it would hold back a credential."""
+        from pyconsul_toolkit.vault.revocation import Urgency
 
-        Without a rollout or a new secret, the child keeps running instead.
-        """
         state = self._state
-        is_needed = state.config.rollout or secrets != state.from_vault
+        is_needed = state.secrets and state.secrets.manager.urgency >= Urgency.DUE
         if is_needed and self._report.watch_problem() and state.reuse_results():
             self._awaits_consul = False
         return not self._awaits_consul
@@ -389,6 +388,8 @@ class Service:
                 self._awaits_consul = self._awaits_data = True
                 self._handle_signals(has_child=True)
                 self._begin_watch()
+                if self.coordinator is not None:
+                    self.coordinator.adapter.refresh()
 
     def _reloaded(self) -> None:
         """Choose the variables for the reloaded settings."""

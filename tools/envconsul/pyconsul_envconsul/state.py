@@ -50,7 +50,7 @@ class State:
         self.unread: set[SourceQuery] = set()
         """The queries whose first read has failed, so that ``fallbacks`` apply."""
         self.from_consul: Variables = {}
-        self.from_vault: Results = {}
+        self._from_vault: Results = {}
         self.variables: Variables = {}
         """The newest variables from Consul and Vault."""
         self.fault = ""
@@ -212,7 +212,7 @@ class State:
                 return False
             if self.missing(self.held.shown | variables):
                 return False
-        self.variables, self.from_vault = variables, secrets
+        self.variables, self._from_vault = variables, secrets
         return True
 
     def problem_of(self, variables: Variables) -> str:
@@ -255,7 +255,7 @@ class State:
     def update_held(self) -> None:
         """Give the held variables the newest results."""
         if self.held is not None:
-            results = {**self.results, **self.from_vault}
+            results = {**self.results, **self._from_vault}
             self.held.update(self.config, self.from_consul, results)
 
     # The child's environment
@@ -308,6 +308,12 @@ class State:
         return self.full_environment(allowed) != self.full_environment(applied)
 
     @property
+    def lacks_only_secrets(self) -> bool:
+        """Whether the child has the allowed variables, apart from those of Vault."""
+        changed = {name for name, _ in self.allowed.items() ^ self.applied.items()}
+        return changed <= self.collect(self.config.secrets, self._from_vault).keys()
+
+    @property
     def is_start_unchanged(self) -> bool:
         """Whether the child would start with the same command and environment."""
         return self._next() == self._given
@@ -317,7 +323,7 @@ class State:
         sources = [each for each in self.config.secrets if each.request == request]
         results = self.secrets and self.secrets.results()
         if not results or any(
-            results[s.query] is not self.from_vault.get(s.query) for s in sources
+            results[s.query] is not self._from_vault.get(s.query) for s in sources
         ):
             return False
         newest, given = self.full_environment(self.variables), self._given[1]

@@ -43,6 +43,7 @@ from pyconsul_toolkit.rollout.status import RolloutStatus
 from pyconsul_toolkit.rollout.tool import Progress
 from pyconsul_toolkit.supervisor import Supervisor
 from pyconsul_toolkit.vault.records import Secret
+from pyconsul_toolkit.vault.revocation import Urgency
 
 if TYPE_CHECKING:
     from pyconsul_template.data.vault_provider import VaultProvider
@@ -135,6 +136,7 @@ class Coordination:
         runner.on_template_reload = self._reloaded.set
         if is_reload:
             self._reloaded.set()
+            self.adapter.refresh()
             await self.adapter.link.reconnect(runner.settings.options)
             if runner.settings.coordination != self._settings.coordination:
                 log.warning("changes to rollout and register need a restart")
@@ -202,6 +204,12 @@ class Coordination:
     # The adapter's tool
 
     @property
+    def secrets(self) -> SecretManager | None:
+        """The Vault client, if there is one."""
+        provider = self._providers.started.get("vault")
+        return cast("VaultProvider", provider).manager if provider else None
+
+    @property
     def outage(self) -> str:
         """Why a first read from Consul is failing, or ``""``."""
         if not self._has_runner or self._settings.once:
@@ -244,19 +252,9 @@ class Coordination:
 
     def pending_lease(self) -> float | None:
         """Return the shortest lease of the credentials that templates do not see."""
-        lease_s, manager = self.held.pending_lease, self._manager
-        can_wait = lease_s is not None and manager and not manager.is_urgent
-        return math.inf if can_wait else lease_s
-
-    def probe_failed(self) -> None:
-        """Ask Vault early whether a secret is revoked."""
-        if manager := self._manager:
-            manager.probe_failed()
-
-    @property
-    def _manager(self) -> SecretManager | None:
-        provider = self._providers.started.get("vault")
-        return cast("VaultProvider", provider).manager if provider else None
+        lease_s, secrets = self.held.pending_lease, self.secrets
+        is_requested = secrets and secrets.urgency is Urgency.REQUESTED
+        return math.inf if is_requested and lease_s is not None else lease_s
 
     def problem_of(self, candidate: Snapshot) -> str:
         """Return an error if the candidate has templates that cannot be compiled."""
@@ -320,7 +318,7 @@ class Coordination:
 
     async def read_secret(self, source: str, version: int = 0) -> Secret | None:
         """Read a static secret from Vault again; raises VaultError or LookupError."""
-        request, manager = self.held.request_of(source), self._manager
+        request, manager = self.held.request_of(source), self.secrets
         if request is None or manager is None:
             raise LookupError(source)
         return await manager.reread(request.at_version(version))

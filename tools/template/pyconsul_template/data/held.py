@@ -139,6 +139,10 @@ class HeldViews:
             return live
         result = self._results.setdefault(query, _HeldResult(live))
         result.live = live
+        if isinstance(result.data, Secret) and not (live.ready or self.holds(query)):
+            # A reload replaces a certificate whose file was deleted.
+            result.data, result.ready = None, False
+            self._credentials.pop(query, None)
         if self.accepted is not None and self.accepted is self._fallback:
             self._restore(query, self.accepted)
             is_cached = self.shown is self.accepted and query in self.accepted.data

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from .messages import Recalled
 from .shared.stamps import Candidate, Inputs, Memory
+
+if TYPE_CHECKING:
+    from ..vault.manager import SecretManager
 
 
 class Progress(NamedTuple):
@@ -65,6 +68,11 @@ class Tool[T](Protocol):
         ...
 
     @property
+    def secrets(self) -> SecretManager | None:
+        """The Vault client, if the tool has one."""
+        ...
+
+    @property
     def outage(self) -> str:
         """Why a first read from Consul is failing, or ``""``."""
         ...
@@ -93,10 +101,6 @@ class Tool[T](Protocol):
 
         It is infinite if a reload has only replaced credentials that are still valid.
         """
-        ...
-
-    def probe_failed(self) -> None:
-        """Ask Vault early whether a secret is revoked."""
         ...
 
     def problem_of(self, candidate: Candidate[T]) -> str:

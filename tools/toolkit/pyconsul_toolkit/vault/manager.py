@@ -20,6 +20,7 @@ from .connection import Connection
 from .context import Context, Log
 from .errors import MissingSecretError, UnavailableError, VaultError
 from .records import Auth, Request, Secret
+from .revocation import Urgency
 from .sinks import write_sinks
 from .state import SavedSecret, State, StateFile
 from .status import LeaseStatus, VaultStatus
@@ -161,17 +162,22 @@ class SecretManager:
             )
         self._keep_token_if_requested()
 
-    def probe_failed(self) -> None:
-        """Check the leases and certificates early, because the child is unhealthy."""
+    def probed(self, *, is_healthy: bool) -> None:
+        """Report a probe of the child; a failure makes the next checks early."""
         for subscription, _ in self._subscriptions.values():
-            subscription.probe_failed()
+            subscription.probed(is_healthy=is_healthy)
 
     @property
-    def is_urgent(self) -> bool:
-        """Whether the tool has yet to apply a credential that cannot wait long."""
+    def urgency(self) -> Urgency:
+        """How soon the tool must apply the credentials that are not in use yet."""
         now = time.monotonic()
         earlier = (each.superseded for each, _ in self._subscriptions.values())
-        return any(each.urgent_at <= now for each in earlier if each)
+        return max((e.urgency(now) for e in earlier if e), default=Urgency.NONE)
+
+    @property
+    def is_reloading(self) -> bool:
+        """Whether Vault has yet to give a value for which a reload has asked."""
+        return any(each.is_requested for each, _ in self._subscriptions.values())
 
     async def fill_sinks(self) -> None:
         """Return once the sinks have a token; raise ``VaultError`` if they get none."""

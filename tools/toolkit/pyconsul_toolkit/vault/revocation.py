@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 import re
 from dataclasses import dataclass
+from enum import IntEnum, auto
 from random import Random
 
 from .errors import MissingSecretError, RejectedError, UnavailableError, VaultError
@@ -17,12 +18,23 @@ INTERVAL_MIN_S = 60.0
 """The least time between periodic checks, each of which is in Vault's audit log."""
 EARLY_S = 1.0
 """The first delay between the checks that failing probes cause; it then doubles."""
+RECOVERY_S = 5.0
+"""How long the probes must pass before a failure is new, and ends that backoff."""
 DOUBLINGS_MAX = 10
 
 _ISSUES = re.compile(
     r"(?P<mount>.+?)(/root|/issuer/[^/]+)?"
     r"/((issue|sign|sign-verbatim)/[^/]+|sign-verbatim|sign-intermediate)"
 )
+
+
+class Urgency(IntEnum):
+    """How soon a tool must apply the credentials that it has fetched."""
+
+    NONE = auto()  # It has applied all of them.
+    REQUESTED = auto()  # A reload has replaced credentials that are still valid.
+    DUE = auto()  # They are about to end, or are no longer checked.
+    ENDED = auto()  # They are revoked or have expired.
 
 
 def pki_mount(request: Request) -> str:
@@ -98,10 +110,12 @@ class Checks:
         if self._periodic_at > now + self.interval_s:
             self._periodic_at = now + self.interval_s * self._random.random()
 
-    def probe_failed(self, now: float) -> None:
+    def probed(self, now: float, *, is_healthy: bool) -> None:
         """Check early, with exponential backoff while the probes keep failing."""
-        if now - self._failed_at > INTERVAL_MIN_S:
-            self._quiet_until, self._quiet_s = now, EARLY_S
+        if is_healthy:
+            if now - self._failed_at >= RECOVERY_S:
+                self._quiet_until, self._quiet_s = now, EARLY_S
+            return
         self._failed_at = now
         if now >= self._quiet_until and self._quiet_s < self._interval_s:
             self._early_at, self._quiet_until = now, now + self._quiet_s

@@ -25,7 +25,7 @@ from .errors import (
 )
 from .records import Request, Secret, is_credential
 from .responses import not_from_vault
-from .revocation import Checks, certificate_path
+from .revocation import Checks, Urgency, certificate_path
 from .state import SavedSecret
 
 THROTTLED_LOG_S = 60.0
@@ -41,6 +41,12 @@ class Superseded(NamedTuple):
     """When it expires, or minus infinity if it is revoked."""
     urgent_at: float
     """From when its replacement waits for a rollout's slot only for ``max_delay``."""
+
+    def urgency(self, now: float) -> Urgency:
+        """Return how soon its replacement must be applied."""
+        if now >= self.ends_at:
+            return Urgency.ENDED
+        return Urgency.DUE if now >= self.urgent_at else Urgency.REQUESTED
 
 
 class Subscription:
@@ -83,6 +89,8 @@ class Subscription:
         This is true again after a configuration reload, until the next request
         finishes.
         """
+        self.is_requested = False
+        """Whether a reload has asked for a new value, and Vault has not given one."""
         self.interval_s: float | None = None
         """This secret's refresh interval in seconds, or ``None`` to use the configured
         one.
@@ -191,6 +199,7 @@ class Subscription:
         is_read = self.is_polled and self.request.operation != "write"
         if is_read or replaces or self.is_revoked:
             self.schedule.replace_at, self.is_loading = 0.0, True
+            self.is_requested = True
         elif self.schedule.renew_at < math.inf and (has_moved or self.error):
             self.schedule.renew_at = 0.0
         if self._is_checkable:
@@ -208,10 +217,10 @@ class Subscription:
             self.schedule.renew_at = min(self.schedule.renew_at, at)
         self._wake.set()
 
-    def probe_failed(self) -> None:
-        """Check early, because a revoked secret might have made the child unhealthy."""
-        if self._is_checkable:
-            self._checks.probe_failed(time.monotonic())
+    def probed(self, *, is_healthy: bool) -> None:
+        """Check early if the child is unhealthy, because the secret can be revoked."""
+        self._checks.probed(time.monotonic(), is_healthy=is_healthy)
+        if self._is_checkable and not is_healthy:
             self._wake.set()
 
     def token_revoked(self, fingerprint: str) -> None:
@@ -340,6 +349,7 @@ class Subscription:
             self.rejection = self.rejection if is_outage(error) else error
             left = self.schedule.expires_at - time.monotonic()
             if isinstance(error, MissingSecretError):
+                self.is_requested = False
                 delay = min(delay, self._policy().interval_s)
                 is_deleted = not isinstance(error, MissingMountError)
                 if self.secret is not None and (
@@ -389,14 +399,14 @@ class Subscription:
         self._is_checkable = secret.is_leased or bool(
             certificate_path(self.request, secret)
         )
-        self.is_revoked, self.rejection = False, None
+        self.is_revoked, self.is_requested, self.rejection = False, False, None
         self._plan_checks()
         self._succeeded()
 
     def _supersede(self) -> None:
         now = urgent_at = time.monotonic()
         ends_at = -math.inf if self.is_revoked else self.schedule.expires_at
-        if self.is_loading and self._is_checkable and self._orphaned_at == math.inf:
+        if self.is_requested and self._is_checkable and self._orphaned_at == math.inf:
             # A reload has replaced it. It is valid, but it is no longer checked.
             urgent_at += min(self._checks.interval_s, (ends_at - now) / 2)
         old = self.superseded or Superseded(self.received_at, ends_at, urgent_at)

@@ -53,11 +53,12 @@ class Phase(Enum):
 
 
 class Refresh(Enum):
-    """Why a host needs a slot without a change, which decides what it waits for."""
+    """Why a host has a turn without a change, which decides what it waits for."""
 
     DATA = auto()  # A credential or service membership has changed.
     DRAIN = auto()  # The same, and the host leaves the rotation for it.
     RELOAD = auto()  # A reload restarts the child, which still works.
+    REPAIR = auto()  # The host fails with a dead credential, so it needs no slot.
 
 
 Event = Literal["begin", "applied", "stable", "error"]

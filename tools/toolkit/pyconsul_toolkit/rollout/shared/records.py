@@ -169,6 +169,8 @@ class HostRecord(Struct, frozen=True, rename="pascal"):
     with another ``waits_for``."""
     drained_peers: tuple[str, ...] = ()
     """Some of the instances for which the last serving host waits."""
+    is_reloading: bool = False
+    """Whether a reload still waits for a secret from Vault, or for its restart."""
 
     @property
     def running_version(self) -> int | None:
