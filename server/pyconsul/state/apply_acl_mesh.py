@@ -179,19 +179,19 @@ def _check_links(tables: Tables, record: Plain) -> None:
 
 
 def _delete_batch(number: int, field: str) -> Apply:
-    """Return the function that deletes ACL records, and reports whether any existed."""
+    """Return the function that deletes ACL records, and counts those that existed."""
 
     def apply(tables: Tables, index: int, body: Plain) -> object:
         table, as_consul = tables.declared[number], tables.journal.as_consul
-        has_found = False
+        found = 0
         for given in cast("list[str]", body.get(field) or ()):
             key = _stored_spelling(table, given) if as_consul else given
-            has_found |= table.find(key) is not None
+            found += table.find(key) is not None
             table.delete(index, key)
             if number == AUTH_METHODS.number:
                 keep = bool(body.get(KEEP_GLOBAL_TOKENS))
                 _delete_method_records(tables, index, key, keep_global=keep)
-        return has_found
+        return found
 
     return apply
 

@@ -47,7 +47,7 @@ SAFE_TO_LOSE = {
     ),
     "Their state is in data_dir.": (
         "DefaultTokenFollower FullAgent.forbidden_checks Persistence RejoinAge "
-        "TokenOrigins"
+        "FullAgent._sidecars TokenOrigins"
     ),
     "The pause waits for their work, or the successor repeats it.": (
         "AdviceTasks AntiEntropy AuditLog FreezeWatch Pools._not_joined ProbeLimiter "

@@ -360,8 +360,8 @@ def delete_record[R: msgspec.Struct](
     and a new or deposed leader's own state can lack a record that exists.
     """
 
-    def deleted(has_found: object) -> Reply:
-        if not has_found:
+    def deleted(count: object) -> Reply:
+        if not count:
             raise MissingAclRecordError(noun)
         return reply
 
