@@ -136,7 +136,14 @@ def compile_chain(find: Find, request: CompileRequest) -> Chain:
     do not form a valid chain.
     """
     entries = Entries(find)
-    return Chain(_Compiler(entries, request).chain(), entries.seen)
+    try:
+        compiled = _Compiler(entries, request).chain()
+    except ChainError:
+        # A chain that was stored as TCP must not stop carrying traffic.
+        if not entries.ignore_unvalidated_protocol():
+            raise
+        compiled = _Compiler(entries, request).chain()
+    return Chain(compiled, entries.seen)
 
 
 class _Target(NamedTuple):

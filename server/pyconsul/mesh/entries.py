@@ -22,10 +22,11 @@ class Entries:
     Lookups that find no entry are also recorded.
     """
 
-    __slots__ = ("_find", "seen")
+    __slots__ = ("_find", "_inherits", "seen")
 
     def __init__(self, find: Find) -> None:
         self._find = find
+        self._inherits = True
         self.seen: Seen = {}
 
     def find[E: Entry](self, kind: type[E], name: str) -> E | None:
@@ -50,7 +51,14 @@ class Entries:
         if own and own.protocol:
             return own.protocol
         shared = self.find(ProxyDefaults, ProxyDefaults.FIXED_NAME)
-        return (shared and shared.default_protocol) or TCP
+        return (shared and self._inherits and shared.default_protocol) or TCP
+
+    def ignore_unvalidated_protocol(self) -> bool:
+        """Inherit TCP if the log rules do not see the default; return whether so."""
+        shared = self.find(ProxyDefaults, ProxyDefaults.FIXED_NAME)
+        if shared and shared.default_protocol:
+            self._inherits = "protocol" in (shared.config or {})
+        return not self._inherits
 
     def prioritization(self, own: Prioritization | None) -> Prioritization | None:
         """Return a resolver's ``PrioritizeByLocality`` or the default, if it is on."""

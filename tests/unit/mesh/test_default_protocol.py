@@ -83,7 +83,7 @@ def test_the_lower_case_key_wins_and_both_are_read_back():
     run(main)
 
 
-def test_an_older_log_keeps_its_effect_and_its_tcp_chain_can_be_repaired():
+def test_an_older_log_keeps_its_effect_and_its_tcp_chain():
     redirect = entry("service-resolver", Redirect={"Service": "db"})
 
     async def main():
@@ -93,6 +93,8 @@ def test_an_older_log_keeps_its_effect_and_its_tcp_chain_can_be_repaired():
             await logged_by_older_release(cluster, router())
         for one in entry("service-defaults", "db", Protocol="tcp"), redirect:
             await logged_by_older_release(cluster, one)
+        assert protocol(cluster.state) == "tcp"
+        await write(cluster, redirect)
         await write(cluster, entry("service-defaults", Protocol="tcp"))
         assert protocol(cluster.state) == "tcp"
 
@@ -150,5 +152,17 @@ def test_stored_rate_limits_on_tcp_block_no_change_of_the_defaults():
         await write(cluster, proxies(local_request_timeout_ms=5))
         await write(cluster, proxies(protocol="http"))
         await write(cluster, limited)
+
+    run(main)
+
+
+@pytest.mark.parametrize("store", [write, logged_by_older_release])
+def test_a_new_chain_cannot_mix_the_default_with_tcp(store):
+    async def main():
+        cluster = Cluster()
+        await store(cluster, proxies(Protocol="http"))
+        await write(cluster, entry("service-defaults", "db", Protocol="tcp"))
+        with pytest.raises((CommandError, ConsulError), match="inconsistent protocols"):
+            await write(cluster, entry("service-resolver", Redirect={"Service": "db"}))
 
     run(main)
