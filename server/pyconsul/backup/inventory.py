@@ -79,13 +79,12 @@ class StoredArchive(msgspec.Struct, frozen=True):
         own, earlier = self.lineage, other.lineage
         if own is None or earlier is None or own == earlier:
             return True
-        if own.restore is None:
+        if own.restore is None or own.datacenter_id != earlier.datacenter_id:
             return False
         if self.follows(other) and other.index < own.restore.index:
             return True  # An operator replaced that state on the same servers.
         # A copy cannot be told from a recovery, so the original's later archives stay.
-        is_same = own.datacenter_id == earlier.datacenter_id
-        return is_same and other.index <= own.restore.snapshot_index
+        return other.index <= own.restore.snapshot_index
 
 
 def marked(first_chunk: bytes, snapshot_id: int) -> bytes:

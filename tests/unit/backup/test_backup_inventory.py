@@ -203,6 +203,14 @@ def test_retention_continues_after_a_restore_on_the_same_servers(backups):
     assert {first, backups.take(31, state=state)} == backups.stored()
 
 
+def test_the_archives_from_before_a_recovery_do_not_displace_the_real_ones(backups):
+    real = backups.take(10, state=cluster("dc"))
+    empty = {backups.take(n, server="new", state=cluster("empty")) for n in (4, 5)}
+    first = backups.take(30, server="new", state=cluster("dc", restored=(10, 25)))
+    assert backups.stored() == {real, first, *empty}
+    assert backups.latest()[0] == 30
+
+
 @pytest.mark.parametrize("index", [11, 5000], ids=["new", "long-running"])
 def test_a_restored_copy_expires_none_of_the_newer_backups(backups, index):
     backups.take(10, state=cluster("dc"))
