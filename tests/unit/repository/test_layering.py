@@ -97,7 +97,7 @@ INNER = {
     "pyconsul_toolkit": {
         "signalling": "",
         ".": "signalling",
-        "rollout": ". watches",
+        "rollout": ". vault watches",
         "watches": "",
         "vault": ".",
         "consul_token": ". vault",
