@@ -10,6 +10,7 @@ from pyconsul.endpoints.connect.config_entry import normalise
 from pyconsul.entry_kinds.registry import KINDS
 from pyconsul.filter import compile_filter
 from pyconsul.filter.config_entries import config_entry_schema
+from pyconsul.http.bodies.decoding import DecodeError
 from pyconsul.http.routes.config_entries import decode_entry, entry_json
 from pyconsul.http.routes.discovery_chain import chain_dict
 from pyconsul.mesh.chain import CompileRequest
@@ -178,6 +179,12 @@ def test_a_restored_redirect_or_failover_to_a_partition_has_no_instances(service
         assert [*chain(cluster)["Targets"]] == ["web.default.dc1"]
 
     run(main)
+
+
+def test_a_new_redirect_to_a_partition_is_rejected():
+    decoded("service-resolver", Redirect={"Service": "db", "Partition": "default"})
+    with pytest.raises(DecodeError, match=r"Redirect\.Partition"):
+        decoded("service-resolver", Redirect={"Service": "db", "Partition": "other"})
 
 
 def route(**destination):

@@ -377,8 +377,9 @@ def read_fields(
         plain_key = key.lower().replace("_", "")
         path = f"{where}.{key}" if where else key
         field = names.get(plain_key)
-        if plain_key == "namespace" and where.lower().startswith(_LOCAL_BLOCKS):
-            field = field if _is_empty(value) or value == "default" else None
+        is_local = plain_key == "namespace" and where.lower().startswith(_LOCAL_BLOCKS)
+        if is_local or (plain_key, where.lower()) == ("partition", "redirect"):
+            field = field if not value or value == "default" else None
         if field is not None:
             if not _is_unset(field, value):
                 result[field.name] = _read(field, value, path, unknown, depth + 1)
