@@ -18,7 +18,8 @@ pending command in the state directory. Format 8 has the same content, and the s
 that a server reserves for elections. Format 9 adds overrides, and format 10 has the
 same content. Format 11 adds a template's last good inputs. Format 12 adds the digest of
 that template's output, and the addresses of an area's peer. Formats 13 to 15 have the
-same content. Writing the archive requires ``vault``.
+same content. Format 16 adds the period that the restore has undone, and the lineage in
+the backup. Writing the archive requires ``vault``.
 """
 
 from __future__ import annotations
