@@ -79,6 +79,7 @@ _BAD_REQUEST = (
     "cannot set ",
     "Bad request: ",  # From servers that run pyconsul 0.2.
     "A point is either ",
+    "A restore at index ",
     "Advice is off ",
     "AuthMethod and Token ",
     "AuthMethod's file ",
