@@ -233,8 +233,7 @@ def test_latest_follows_a_recovery_from_an_older_archive(cli, tmp_path):
             lost.request("PUT", "/v1/kv/db", b"bad %d" % number)
         newer, lost_index = back_up(lost)
     with run_agent() as new:
-        back_up(new)
-        back_up(new)
+        empty = {back_up(new)[0], back_up(new)[0]}
         restore = "snapshot", "restore", f"-http-addr={new.address}"
         assert f"than {newer}" in cli(*restore, "-latest", ".", status=1)
         cli(*restore, older)
@@ -244,4 +243,5 @@ def test_latest_follows_a_recovery_from_an_older_archive(cli, tmp_path):
         second, _ = back_up(new)
         assert second in cli(*restore, "-latest", ".")
         assert cli("kv", "get", restore[2], "db") == "good\n"
-    assert {path.name for path in tmp_path.glob("*.snap")} == {newer, first, second}
+    stored = {path.name for path in tmp_path.glob("*.snap")}
+    assert stored == {newer, first, second, *empty}
